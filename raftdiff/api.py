@@ -13,6 +13,7 @@ from typing import Any
 
 from raftdiff.assembly.build import build
 from raftdiff.assembly.prompts import inspect_pipeline
+from raftdiff.assembly.resumed_config import prepare_resume
 from raftdiff.assembly.rewards import assign_reward_names, list_weighted_rewards
 from raftdiff.config.loading import load_saved_config, parse_config, validate_settings
 from raftdiff.config.schema import ModelConfig, RunConfig
@@ -166,7 +167,7 @@ def align(
     }
     config = parse_config(from_arguments | settings, where="align()")
     if resume:
-        config = _inherit_rollout_steps(config)
+        config = prepare_resume(_inherit_rollout_steps(config), allow_code=allow_code)
 
     restore = nullcontext() if pipeline is None else restore_pipeline(pipeline)
     with restore, create_display(config) if progress else nullcontext() as display:

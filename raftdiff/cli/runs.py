@@ -12,6 +12,7 @@ from raftdiff.api import find_unused_name
 from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.assembly.devices import build_accelerator
+from raftdiff.assembly.resumed_config import prepare_resume
 from raftdiff.config.comparison import load_compare_config
 from raftdiff.config.loading import PRESETS_DIR, load_preset, load_saved_config, validate_settings
 from raftdiff.config.overrides import format_generation_settings, read_run_config
@@ -59,6 +60,7 @@ def resume(args: Namespace, console: Console) -> None:
         limit = None if args.minutes == math.inf else args.minutes
         minutes = validate_settings(RunConfig, {"minutes": limit}, where="command line").minutes
         config = config.model_copy(update={"minutes": minutes})
+    config = prepare_resume(config, allow_code=args.allow_code)
     result = _train_and_print(config, console, allow_code=args.allow_code, resume=True)
     _print_next_step(result, result.load_snippet, console)
 

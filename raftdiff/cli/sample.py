@@ -167,9 +167,10 @@ def _build_config(args: Namespace, config: RunConfig) -> RunConfig:
     """Apply the options to the model and the generation settings of a run."""
     inherited = {section: set(names) for section, names in GENERATION_SETTINGS.items()}
     values = config.model_dump(mode="json", include=inherited)
-    base = ModelConfig(path=args.model) if args.model else config.model.base
+    base = config.model.base
     size = config.sampling.sizes[0] if config.sampling.sizes else config.model
     model = {
+        "path": args.model or base.path,
         "modality": args.modality or config.model.modality,
         "height": args.height or size.height,
         "width": args.width or size.width,

@@ -116,13 +116,14 @@ def _prepare_model_replacement(model: dict, new_path: str) -> None:
     model or a single file too.
     """
     old_path = model["path"]
-    if not _is_single_file(new_path):
+    if not is_single_file_name(new_path):
         model |= {"config": None, "variant": None, "revision": None}
-    elif ("/" in old_path or os.sep in old_path) and not _is_single_file(old_path):
+    elif ("/" in old_path or os.sep in old_path) and not is_single_file_name(old_path):
         model["config"] = old_path
 
 
-def _is_single_file(path: str) -> bool:
+def is_single_file_name(path: str) -> bool:
+    """Return whether a path or URL names a checkpoint in one file."""
     return Path(path).suffix in (".safetensors", ".gguf")
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
-from pathlib import Path
+from collections.abc import Callable, Sequence
+from pathlib import Path, PurePosixPath, PureWindowsPath
 
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.registry import MODELS, parse_file_target
@@ -97,13 +97,7 @@ def make_paths_absolute(config: RunConfig, directories: Sequence[Path]) -> RunCo
     Values that exist in none, such as Hub ids, are kept.
     """
 
-    def convert(value: object, key: str) -> object:
-        if isinstance(value, dict):
-            return {name: convert(item, f"{key}.{name}".lstrip(".")) for name, item in value.items()}
-        if isinstance(value, list):
-            return [convert(item, f"{key}.{index}") for index, item in enumerate(value)]
-        if not isinstance(value, str):
-            return value
+    def convert(key: str, value: str) -> str:
         if normalize_list_indices(key) in PLUGIN_SETTINGS and (file_target := parse_file_target(value)):
             file, attribute = file_target
             return f"{locate(file)}:{attribute}"
@@ -116,8 +110,40 @@ def make_paths_absolute(config: RunConfig, directories: Sequence[Path]) -> RunCo
         return path
 
     values = config.model_dump(mode="json")
-    converted = convert(values, "")
+    converted = _map_strings(convert, "", values)
     return config if converted == values else parse_config(converted, where=str(config.paths.config))
+
+
+def differs_only_in_paths(key: str, old: object, new: object) -> bool:
+    """Return whether two values of a setting, as from `diff_configs`, are equal apart from where their inputs are.
+
+    >>> differs_only_in_paths("model.loras", [{"path": "/a", "weight": 1}], [{"path": "/b", "weight": 1}])
+    True
+    >>> differs_only_in_paths("model.loras", [{"path": "/a", "weight": 1}], [{"path": "/b", "weight": 2}])
+    False
+    """
+
+    def remove_path(key: str, value: str) -> str:
+        if normalize_list_indices(key) in PLUGIN_SETTINGS and (file_target := parse_file_target(value)):
+            return f":{file_target[1]}"
+        is_absolute = PurePosixPath(value).is_absolute() or PureWindowsPath(value).is_absolute()
+        is_path_option = ".options." in key and (is_absolute or os.path.exists(value))  # others may be any text
+        return "" if _is_path_setting(key) or is_path_option else value
+
+    return _map_strings(remove_path, key, old) == _map_strings(remove_path, key, new)
+
+
+def _map_strings(convert: Callable[[str, str], str], key: str, value: object) -> object:
+    """Apply `convert` to the dotted key and the value of each string in nested settings."""
+    if isinstance(value, dict):
+        return {name: _map_strings(convert, f"{key}.{name}".lstrip("."), item) for name, item in value.items()}
+    if isinstance(value, list):
+        return [_map_strings(convert, f"{key}.{index}", item) for index, item in enumerate(value)]
+    return convert(key, value) if isinstance(value, str) else value
+
+
+def _is_path_setting(key: str) -> bool:
+    return normalize_list_indices(key) in PATH_SETTINGS or key.startswith("model.text_encoders.")
 
 
 def _may_be_relative_path(key: str, value: str) -> bool:
@@ -126,7 +152,7 @@ def _may_be_relative_path(key: str, value: str) -> bool:
     if ".options." in key:
         is_path = name in PATH_OPTIONS or len(path.parts) > 1 or bool(path.suffix)
     else:
-        is_path = normalize_list_indices(key) in PATH_SETTINGS or section == "model.text_encoders"
+        is_path = _is_path_setting(key)
     if not is_path or not value or path.is_absolute():
         return False
     # The name of a packaged model takes precedence over a folder.

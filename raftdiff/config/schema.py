@@ -883,7 +883,9 @@ def _find_adapter_conflicts(config: RunConfig) -> Iterator[str]:
             "adapter.init_from is a LoRA, and adapter.method: full trains none: merge it into the model first "
             "(docs/lora.md#merge-it-into-the-base), and give that as model.path"
         )
-    if adapter.init_from and Path(adapter.init_from).absolute().is_relative_to(config.folder.absolute()):
+    initial_lora = Path(adapter.init_from).absolute() if adapter.init_from else None
+    is_kept_copy = initial_lora == config.paths.initial_lora.absolute()
+    if initial_lora and initial_lora.is_relative_to(config.folder.absolute()) and not is_kept_copy:
         yield f"adapter.init_from is inside {config.folder}, which this run writes to; give the run another name"
     if model.quantization and adapter.method == "full":
         yield "model.quantization: quantized weights cannot be trained; set adapter.method: lora"

@@ -76,6 +76,11 @@ class RunPaths:
         return self.folder / "lora"
 
     @property
+    def initial_lora(self) -> Path:
+        """A copy of `adapter.init_from`."""
+        return self.folder / "initial_lora"
+
+    @property
     def reward(self) -> Path:
         """The preference model that the run has fitted to its votes."""
         return self.folder / "reward"
@@ -194,7 +199,7 @@ class RunPaths:
     def folders(self) -> list[Path]:
         """The folders."""
         samples = [self.samples, self.scores, self.selections, self.input_images, self.evaluation, self.full_size]
-        models = [self.lora, self.reward, self.rounds, self.checkpoints, self.scheduler]
+        models = [self.lora, self.initial_lora, self.reward, self.rounds, self.checkpoints, self.scheduler]
         records = [self.tensorboard, self.prompts, self.nearest_examples]
         return [*samples, *models, *records]
 

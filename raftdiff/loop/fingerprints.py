@@ -16,7 +16,7 @@ from pathlib import Path
 import torch
 
 from raftdiff.config.schema import RunConfig
-from raftdiff.core.errors import DataError, ResumeError, truncate
+from raftdiff.core.errors import DataError, ResumeError, WeightsError, truncate
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Sample
@@ -32,6 +32,9 @@ from .run import Run, Session
 BASE_MODEL = "the base model (model.path, adapter.init_from)"
 EXAMPLE_IMAGES = "the example images (references)"
 EVALUATION_PROMPTS = "the evaluation prompts (evaluation.prompts, evaluation.hold_out)"
+WEIGHT_SUFFIXES = (".safetensors", ".bin", ".ckpt", ".gguf")
+NUM_HASHED_BLOCKS = 256  # of a weights file; reading all of a large one would be slow
+BLOCK_BYTES = 4096
 NUM_RESCORED = 8  # samples of the base model
 
 # Scores may differ by rounding, for example on another GPU.
@@ -54,10 +57,54 @@ def compute_fingerprints(run: Run) -> dict[str, str]:
     return {
         **_evaluation_fingerprints(run),
         **_reference_fingerprints(run),
+        **_file_fingerprints(run.config),
         "the training prompts (prompts.source)": _hash([(prompt.id, prompt.metadata) for prompt in run.prompts]),
         "the data (data.path)": run.data_fingerprint,
         BASE_MODEL: run.policy.fingerprint(),
     }
+
+
+def _list_other_models(config: RunConfig) -> dict[str, list[str]]:
+    """Return the paths of the weights that the policy does not hash, by their setting."""
+    models = {}
+    if config.algorithm.teacher:
+        models["algorithm.teacher"] = [config.algorithm.teacher]
+    if writer := config.prompts.writer:
+        models["prompts.writer.path"] = [writer.path]
+        models["prompts.writer.lora"] = [writer.lora] if writer.lora else []
+    if config.model.quantization or config.model.path.endswith(".gguf"):  # otherwise they are merged
+        models["model.loras"] = [lora.path for lora in config.model.loras]
+    return models
+
+
+def _file_fingerprints(config: RunConfig) -> dict[str, str]:
+    """Hash the files of `_list_other_models`. Models on the Hub or on a server are known only by their names."""
+    return {key: _hash([_hash_weights(path) for path in paths]) for key, paths in _list_other_models(config).items()}
+
+
+def _hash_weights(source: str) -> str:
+    path = Path(source)
+    if not path.exists():
+        return source
+    if RunPaths(path).has_run:
+        path = RunPaths(path).lora
+    digest = hashlib.sha256()
+    for file in sorted([path, *path.glob("*"), *path.glob("*/*")]):
+        if file.suffix in WEIGHT_SUFFIXES and file.is_file():
+            size = file.stat().st_size
+            with file.open("rb") as stream:
+                for offset in range(0, size, max(BLOCK_BYTES, size // NUM_HASHED_BLOCKS)):
+                    stream.seek(offset)
+                    digest.update(stream.read(BLOCK_BYTES))
+    return digest.hexdigest()
+
+
+def may_move(config: RunConfig, key: str) -> bool:
+    """Return whether resuming checks the inputs of a setting as well at another path as at their original one."""
+    if key in ("rewards", "evaluation.held_out_rewards"):
+        return config.evaluation.verify_rewards
+    recorded = load_fingerprints(config.folder) or {}
+    return key in recorded if key in _list_other_models(config) else bool(recorded)
 
 
 def _reference_fingerprints(run: Run) -> dict[str, str]:
@@ -191,6 +238,24 @@ def find_changed_components(folder: Path, denoiser: str | None, components: Mapp
     if denoiser is not None and not recorded.get(BASE_MODEL, denoiser).startswith(denoiser):
         changed.insert(0, "the weights of model.path")
     return changed
+
+
+def check_same_initial_lora(run: Run) -> None:
+    """Check that a run that is evaluated is compared with the LoRA that it started from.
+
+    Raises:
+        WeightsError: `adapter.init_from` has other weights now.
+    """
+    config = run.config
+    current = run.policy.fingerprint()
+    recorded = (load_fingerprints(config.folder) or {}).get(BASE_MODEL, current)
+    # The hash of the LoRA follows that of the model, which may be another checkpoint.
+    has_changed = recorded.partition("-")[2] != current.partition("-")[2]
+    if has_changed and config.adapter.init_from and config.adapter.reference == "start":
+        raise WeightsError(
+            f"{config.adapter.init_from} has changed since {config.folder} started from it: set adapter.init_from in "
+            "config.yaml to the earlier LoRA, which a run keeps in its folder `rounds`"
+        )
 
 
 def check_same_examples(run: Run) -> None:

@@ -17,7 +17,7 @@ from raftdiff.config.loading import (
     load_saved_config,
 )
 from raftdiff.config.open_settings import fill_open_settings, list_default_options
-from raftdiff.config.paths import list_working_directories, make_paths_absolute
+from raftdiff.config.paths import differs_only_in_paths, list_working_directories, make_paths_absolute
 from raftdiff.core.errors import OutageError, PeerError, ResumeError, StorageError, mask_passwords
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import StageCost
@@ -44,8 +44,10 @@ from .fingerprints import (
     check_fingerprints,
     check_rewards_unchanged,
     compute_fingerprints,
+    may_move,
     save_fingerprints,
 )
+from .initial_lora import keep_initial_lora
 from .kept_samples import discard_old_samples
 from .references import set_baselines
 from .run import Display, Run, Session
@@ -142,6 +144,8 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
             save_fingerprints(folder, fingerprints)
             if not started:
                 write_file(paths.working_directory, os.fsencode(Path.cwd()))
+                remove(paths.initial_lora)  # of a start that was killed
+            keep_initial_lora(run.config)
             if run.scheduler_config:
                 write_file(paths.scheduler / "scheduler_config.json", run.scheduler_config.encode())
             if run.vote_model and run.vote_model != paths.reward:
@@ -258,7 +262,8 @@ def _check_settings(run: Run, checkpoint: Checkpoint | None) -> None:
         raise ResumeError(f"{folder} has finished {checkpoint.round} rounds: resume it with at least as many --rounds")
 
     changes = {key: f"{key}: {old!r} -> {new!r}" for key, (old, new) in differences.items()}
-    forbidden = [change for key, change in changes.items() if is_immutable(key)]
+    allowed = {key for key in changes if differs_only_in_paths(key, *differences[key]) and may_move(run.config, key)}
+    forbidden = [change for key, change in changes.items() if is_immutable(key) and key not in allowed]
     if forbidden:
         raise ResumeError(
             f"{folder} was started with different settings ({'; '.join(forbidden)}): choose another --name for the "

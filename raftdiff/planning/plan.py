@@ -207,6 +207,8 @@ class Plan:
         num_loras: float = self._count_loras()
         if self.config.model.modality == "image" and self.config.adapter.method != "full":
             num_loras += 0.5  # the file for ComfyUI, in fp16
+        if self.config.adapter.init_from:  # the run keeps a copy
+            num_loras += 1
         if self.config.evaluation.early_stopping:  # the checkpoint of the base model has no optimizer state yet
             num_loras += 1
         return DiskUsage(

@@ -17,12 +17,14 @@ from raftdiff.core.reward import Reward
 from raftdiff.core.types import Evaluation
 from raftdiff.data.prompts import serialize_source
 from raftdiff.loop.evaluation import evaluate_policy, evaluate_run
-from raftdiff.loop.fingerprints import check_same_examples
+from raftdiff.loop.fingerprints import check_same_examples, check_same_initial_lora
+from raftdiff.loop.initial_lora import restore_initial_lora
 from raftdiff.loop.references import restore_baseline
 from raftdiff.loop.run import Run
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.sharding import is_sharded
 from raftdiff.runtime.torch_state import default_torch_state
+from raftdiff.storage.files import verify_manifest
 from raftdiff.storage.metrics import is_finished
 
 from .progress import DisplayFactory, create_logging_display
@@ -107,7 +109,7 @@ def evaluate_lora(
     with open_run(run, round=round, model=model, pipeline=pipeline) as saved:
         round = saved.find_round()
         config = override_config(
-            saved.config,
+            restore_initial_lora(saved.config),
             where="evaluate",
             evaluation={
                 "prompts": None if prompts is None else serialize_source(prompts),
@@ -143,6 +145,8 @@ def _evaluate(
 
     policy = cast("PipelinePolicy", run.policy)
     check_same_examples(run)
+    if verify_manifest(run.config.paths.initial_lora):  # the copy is corrupt, or the run is from 0.5.0
+        check_same_initial_lora(run)
     if not is_sharded(policy.denoiser):
         with run.offloading, policy.adapter.disabled():
             saved.verify(policy.pipeline)

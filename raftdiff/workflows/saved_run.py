@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from raftdiff.assembly.build import load_model
+from raftdiff.config.overrides import is_single_file_name
 from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, ResumeError, WeightsError
 from raftdiff.functional.verdict import compute_run_verdict
@@ -102,7 +103,8 @@ def open_run(
     Args:
         run: the run folder, or its configuration.
         round: the round whose LoRA to use, from 1. Defaults to the one that the run exports.
-        model: another checkpoint to use the LoRA on. It is not compared with the run's.
+        model: another checkpoint to use the LoRA on. It is not compared with the run's, and gets the run's
+            `model.loras`, embeddings and replaced components.
         pipeline: the loaded base model, with or without the LoRA of `align`: a diffusers pipeline, or a pair of a
             language model and its tokenizer. It is restored on exit.
 
@@ -116,12 +118,14 @@ def open_run(
     if model is not None and pipeline is not None:
         raise ConfigError("model names a checkpoint to load, and pipeline is loaded already: pass only one of them")
     settings = config.model.model_dump()
-    if model is not None or pipeline is not None:
-        base = ModelConfig(modality=config.model.modality, path=str(model or config.model.path))
-        settings |= base.model_dump(include=set(WEIGHT_SETTINGS))
-    if pipeline is not None:
-        settings |= {"quantization": None, "device": "auto"}
-    elif model is None:
+    if model is not None:
+        settings |= {"path": str(model), "revision": None, "variant": None}
+        if not is_single_file_name(str(model)):
+            settings["config"] = None
+    elif pipeline is not None:  # it has the LoRAs and components of the base already
+        base = ModelConfig(modality=config.model.modality, path=config.model.path)
+        settings |= base.model_dump(include=set(WEIGHT_SETTINGS)) | {"quantization": None, "device": "auto"}
+    else:
         _check_loadable(config)
         if (config.paths.scheduler).is_dir():
             settings["scheduler"] = str(config.paths.scheduler)

@@ -1,0 +1,115 @@
+"""Runs whose inputs have moved, whose settings were edited, or on which other runs build."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+import yaml
+from diffusers import DiffusionPipeline
+from PIL import Image
+
+import raftdiff
+from raftdiff.config.comparison import merge_settings
+from raftdiff.config.loading import load_config
+from raftdiff.core.errors import WeightsError
+from support.cli import run_cli, run_cli_failing
+from support.references import RED, write_examples
+from support.tiny_runs import make_tiny_pipeline
+
+pytestmark = pytest.mark.integration
+
+
+def run(*arguments: object) -> None:
+    result = run_cli(*arguments)
+    assert result.code == 0, result.err
+
+
+def train(file: Path) -> Path:
+    run("train", file, "--allow-code")
+    return load_config(file).folder
+
+
+def edit(folder: Path, **changes: object) -> None:
+    file = folder / "config.yaml"
+    file.write_text(yaml.safe_dump(merge_settings(yaml.safe_load(file.read_text()), changes)))
+
+
+def move(folder: Path, old: Path, new: Path) -> None:
+    """Move inputs, and correct their paths in the settings of a run."""
+    old.rename(new)
+    file = folder / "config.yaml"
+    file.write_text(file.read_text().replace(str(old), str(new)))
+
+
+def test_moved_inputs_are_known_by_their_content(write_run_config, finished_run, model, tmp_path):
+    old = tmp_path / "old"
+    new = tmp_path / "new"
+    shutil.copytree(model, old / "model")
+    shutil.copytree(model, old / "teacher")
+    shutil.copytree(finished_run / "lora", old / "lora")
+    (old / "train.txt").write_text("a red circle\na blue square\n")
+    (old / "test.txt").write_text("a cat\na dog\n")
+    (old / "mine.py").write_text("def red(images, table): return [image.getpixel((0, 0))[0] for image in images]")
+    file = write_run_config(
+        model={"path": f"{old}/model", "vae": f"{old}/model/vae", "loras": [{"path": f"{old}/lora"}]},
+        adapter={"init_from": f"{old}/lora"},
+        algorithm={"teacher": f"{old}/teacher"},
+        prompts={"source": f"{old}/train.txt"},
+        evaluation={"prompts": f"{old}/test.txt"},
+        rewards=[{"name": f"{old}/mine.py:red", "options": {"table": f"{old}/test.txt"}}],
+    )
+    folder = train(file)
+    move(folder, old, new)
+
+    other = make_tiny_pipeline()
+    other.unet.conv_in.weight.data += 0.1
+    for name, reason in (("model", "another base model"), ("teacher", "algorithm.teacher")):
+        other.save_pretrained(new / name)
+        assert reason in run_cli("resume", folder, "--allow-code").err
+        shutil.copytree(model, new / name, dirs_exist_ok=True)
+    edit(folder, prompts={"source": "shapes:bare/4"})
+    assert "content of the training prompts" in run_cli("resume", folder, "--allow-code").err
+    edit(folder, prompts={"source": f"{new}/train.txt"})
+    run("resume", folder, "--allow-code", "--rounds", 2)
+
+
+def test_moved_data_resumes(write_run_config, tmp_path):
+    images = write_examples(tmp_path / "old", 3, RED)
+    folder = train(write_run_config(algorithm="sft", data={"path": str(images), "uncaptioned": "empty"}))
+    move(folder, images, tmp_path / "new")
+    run("resume", folder, "--rounds", 2)
+
+
+def test_run_keeps_the_lora_that_it_started_from(write_run_config, finished_run, tmp_path):
+    first = shutil.copytree(finished_run, tmp_path / "first")
+    second = train(write_run_config(adapter={"init_from": str(first)}))
+    expected = raftdiff.evaluate_lora(second)
+    shutil.copytree(second / "lora", first / "lora", dirs_exist_ok=True)  # as if it had been extended
+    assert raftdiff.evaluate_lora(second).base[0].per_sample == expected.base[0].per_sample
+
+    without_copy = shutil.copytree(second, tmp_path / "earlier", ignore=shutil.ignore_patterns("initial_lora"))
+    with pytest.raises(WeightsError, match=r"adapter\.init_from"):
+        raftdiff.evaluate_lora(without_copy)
+
+    shutil.rmtree(first)
+    run("resume", second, "--rounds", 2)
+    edit(second, adapter={"init_from": str(without_copy)})
+    assert "adapter.init_from" in run_cli_failing("resume", second, code=1)
+
+
+def test_other_checkpoint_keeps_the_loras_of_the_base(write_run_config, finished_run, model, tmp_path):
+    folder = train(write_run_config(model={"loras": [{"path": str(finished_run / "lora"), "weight": 5}]}))
+    copy = shutil.copytree(model, tmp_path / "copy")
+    weights = []
+    images = []
+    for options in ([], ["--model", copy]):
+        run("export", folder, "--merged", *options)
+        weights.append(DiffusionPipeline.from_pretrained(folder / "merged").unet.state_dict())
+        output = tmp_path / f"images-{len(images)}"
+        run("sample", "--lora", folder, "--prompts", "a cat", "--seeds", 1, "--output", output, *options)
+        images.append(Image.open(min(output.glob("*.png"))).tobytes())
+    torch.testing.assert_close(weights[1], weights[0])
+    assert images[1] == images[0]

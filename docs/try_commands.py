@@ -32,9 +32,9 @@ from typing import Any
 
 from PIL import Image
 
-from raftdiff.api import find_unused_name
 from raftdiff.cli.main import main
 from raftdiff.config.loading import PRESETS_DIR
+from raftdiff.config.paths import find_unused_name
 from raftdiff.config.yaml_io import parse_yaml
 
 NAMED = re.compile(r"# ([\w-]+\.(?:yaml|py))\n")

@@ -16,6 +16,7 @@ from raftdiff.assembly.prompts import inspect_pipeline
 from raftdiff.assembly.resumed_config import prepare_resume
 from raftdiff.assembly.rewards import assign_reward_names, list_weighted_rewards
 from raftdiff.config.loading import load_saved_config, parse_config, validate_settings
+from raftdiff.config.paths import find_unused_name
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, short_repr
 from raftdiff.core.registry import model_path
@@ -224,22 +225,3 @@ def _inherit_rollout_steps(config: RunConfig) -> RunConfig:
     saved = load_saved_config(config.paths.config)
     sampling = config.sampling.model_copy(update={"rollout_steps": saved.sampling.rollout_steps})
     return config.model_copy(update={"sampling": sampling})
-
-
-def find_unused_name(output: str | Path, name: str) -> str:
-    """Find a name for a new run folder.
-
-    Args:
-        output: the folder that contains the runs.
-        name: the preferred name.
-
-    Returns:
-        The first of `name`, `name-2`, `name-3`, ... that does not exist in `output`.
-    """
-    folder = Path(os.path.expanduser(output))
-    candidate = name
-    number = 1
-    while os.path.lexists(folder / candidate):
-        number += 1
-        candidate = f"{name}-{number}"
-    return candidate

@@ -2,23 +2,31 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+import logging
 from pathlib import Path
 
-from raftdiff.config.loading import load_given_config, load_saved_config
-from raftdiff.config.paths import list_working_directories, make_paths_absolute
+from raftdiff.config.loading import (
+    diff_configs,
+    is_immutable,
+    load_checkpoint_config,
+    load_given_config,
+)
+from raftdiff.config.open_settings import fill_open_settings, reopen_settings
+from raftdiff.config.paths import differs_only_in_paths, list_working_directories, make_paths_absolute
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.layout import RunPaths
 from raftdiff.loop.initial_lora import restore_initial_lora
 
 from .resolve import resolve
+
+logger = logging.getLogger(__name__)
 
 
 def prepare_resume(config: RunConfig, *, allow_code: bool = False) -> RunConfig:
     """Return the settings with which to `build` a run that resumes.
 
-    It keeps the LoRA that it started from.
+    Values that the run has derived are open again, so that they follow an edit as they would in a new run. The run
+    keeps the LoRA that it started from.
 
     Args:
         config: the settings to resume with, such as those of the run's config.yaml.
@@ -26,26 +34,50 @@ def prepare_resume(config: RunConfig, *, allow_code: bool = False) -> RunConfig:
     """
     if not config.paths.has_run:  # resuming reports that
         return config
-    previous = _load_previous_config(config.paths, allow_code)
-    if not _names_other_lora(config, previous):  # resuming compares that with the original
+    try:
+        given = _relocate_algorithm(load_given_config(config.paths), config)
+    except ConfigError as error:
+        logger.warning("%s; the run resumes, but derived settings do not follow edits", error)
+        given = config
+    resolved = resolve(given, allow_code=allow_code)
+    previous = _relocate_algorithm(load_checkpoint_config(config.paths) or resolved, config)
+
+    chosen = {key for key, (old, _) in diff_configs(given, resolved).items() if old in (None, "auto")}
+    added_options = resolved.algorithm.options.keys() - given.algorithm.options.keys()
+    chosen |= {f"algorithm.options.{name}" for name in added_options}  # including those that are None
+    derived = _filter_reproducible(previous, chosen, allow_code)
+    edits = diff_configs(previous, config)
+    config = reopen_settings(config, derived - edits.keys())
+    # `align` leaves these open again, and the version that started the run had other defaults.
+    outdated = {key: edits[key][0] for key in (chosen - derived) & edits.keys() if is_immutable(key)}
+    config = fill_open_settings(config, {key: value for key, value in outdated.items() if value is not None})
+
+    if not _names_other_lora(config, previous, given):  # resuming compares that with the original
         config = restore_initial_lora(config)
     return config
 
 
-def _load_previous_config(paths: RunPaths, allow_code: bool) -> RunConfig:
-    """Load the settings that the run last trained with."""
-    for checkpoint in sorted(paths.checkpoints.glob("round-*"), reverse=True):
-        with suppress(ConfigError):  # resuming reports corrupt checkpoints
-            return load_saved_config(RunPaths(checkpoint).config)
-    return resolve(load_given_config(paths), allow_code=allow_code)
+def _relocate_algorithm(saved: RunConfig, config: RunConfig) -> RunConfig:
+    """Give saved settings the present path of the file that defines their algorithm, so that they can be resolved."""
+    name = config.algorithm.name
+    if not differs_only_in_paths("algorithm.name", saved.algorithm.name, name):
+        return saved
+    return saved.model_copy(update={"algorithm": saved.algorithm.model_copy(update={"name": name})})
 
 
-def _names_other_lora(config: RunConfig, previous: RunConfig) -> bool:
+def _filter_reproducible(config: RunConfig, keys: set[str], allow_code: bool) -> set[str]:
+    """Keep the keys whose values `resolve` would choose again. Others are from an earlier edit or another version."""
+    resolved = resolve(reopen_settings(config, keys), allow_code=allow_code)
+    remaining = keys - diff_configs(config, resolved).keys()
+    return keys if remaining == keys else _filter_reproducible(config, remaining, allow_code)
+
+
+def _names_other_lora(config: RunConfig, previous: RunConfig, given: RunConfig) -> bool:
     """Return whether the user has changed `adapter.init_from` to another existing path."""
     source = config.adapter.init_from
     if not source or not Path(source).exists():
         return False
     if previous.adapter.init_from == str(previous.paths.initial_lora):  # `align` is called with the original again
-        previous = load_given_config(config.paths)
+        previous = given
     absolute = make_paths_absolute(previous, list_working_directories(config.folder, previous))
     return source not in (previous.adapter.init_from, absolute.adapter.init_from)

@@ -8,7 +8,6 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from raftdiff.api import find_unused_name
 from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.assembly.devices import build_accelerator
@@ -16,6 +15,7 @@ from raftdiff.assembly.resumed_config import prepare_resume
 from raftdiff.config.comparison import load_compare_config
 from raftdiff.config.loading import PRESETS_DIR, load_preset, load_saved_config, validate_settings
 from raftdiff.config.overrides import format_generation_settings, read_run_config
+from raftdiff.config.paths import find_unused_name
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from importlib import resources
 from pathlib import Path
 from typing import Any, TypeVar, get_args
@@ -105,6 +106,14 @@ def load_given_config(paths: RunPaths) -> RunConfig:
             case {"sampling": {"trajectory_steps": _} as sampling}:
                 sampling["rollout_steps"] = sampling.pop("trajectory_steps")
     return parse_config(values, where=str(path))
+
+
+def load_checkpoint_config(paths: RunPaths) -> RunConfig | None:
+    """Load the settings that a run last trained with, before any edit of its config.yaml. None without a checkpoint."""
+    for checkpoint in sorted(paths.checkpoints.glob("round-*"), reverse=True):
+        with suppress(ConfigError):  # resuming reports corrupt checkpoints
+            return load_saved_config(RunPaths(checkpoint).config)
+    return None
 
 
 def find_removed_settings(path: Path) -> dict[str, object]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from .schema import RunConfig, find_inapplicable_settings
 
@@ -23,6 +23,21 @@ def fill_open_settings(config: RunConfig, values: Mapping[str, object]) -> RunCo
             changes = {name: value}
         else:
             continue
+        config = config.model_copy(update={section_name: section.model_copy(update=changes)})
+    return config
+
+
+def reopen_settings(config: RunConfig, keys: Iterable[str]) -> RunConfig:
+    """Undo `fill_open_settings` for some dotted keys."""
+    for key in keys:
+        section_name, _, name = key.partition(".")
+        section = getattr(config, section_name)
+        if name.startswith("options."):
+            options = dict(section.options)
+            options.pop(name.removeprefix("options."), None)
+            changes: dict[str, object] = {"options": options}
+        else:
+            changes = {name: type(section).model_fields[name].default}
         config = config.model_copy(update={section_name: section.model_copy(update=changes)})
     return config
 

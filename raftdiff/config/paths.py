@@ -63,6 +63,25 @@ def expand_path(path: str | Path) -> Path:
     return Path(os.path.expanduser(path))
 
 
+def find_unused_name(output: str | Path, name: str) -> str:
+    """Find a name for a new run folder.
+
+    Args:
+        output: the folder that contains the runs.
+        name: the preferred name.
+
+    Returns:
+        The first of `name`, `name-2`, `name-3`, ... that does not exist in `output`.
+    """
+    folder = Path(os.path.expanduser(output))
+    candidate = name
+    number = 1
+    while os.path.lexists(folder / candidate):
+        number += 1
+        candidate = f"{name}-{number}"
+    return candidate
+
+
 def list_working_directories(folder: Path, saved: RunConfig) -> list[Path]:
     """List the directories that the relative paths of a run may start from, the most likely first.
 

@@ -122,6 +122,10 @@ class ResumeError(RaftdiffError, RuntimeError):
     """A run folder cannot be resumed as requested."""
 
 
+class ChangedRunError(ResumeError):
+    """The settings or inputs of a run have changed, so that only a new run can train with them."""
+
+
 class SamplingError(RaftdiffError, ArithmeticError):
     """A model generates NaN or infinite values, or no valid sample."""
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import torch
 
 from raftdiff.config.schema import RunConfig
-from raftdiff.core.errors import DataError, ResumeError, WeightsError, truncate
+from raftdiff.core.errors import ChangedRunError, DataError, ResumeError, WeightsError, truncate
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Sample
@@ -204,9 +204,8 @@ def check_fingerprints(session: Session, fingerprints: Mapping[str, str], *, sta
     names = truncate(", ".join(changed))
     if not started:
         raise ResumeError(f"the processes of this run differ in {names}: give all machines the same files")
-    raise ResumeError(
-        f"{session.folder} cannot be resumed, because the content of {names} has changed since it started: restore "
-        "it, or start a new run with another --name"
+    raise ChangedRunError(
+        f"{session.folder} cannot be resumed, because the content of {names} has changed since it started: restore it"
     )
 
 
@@ -317,7 +316,7 @@ def check_rewards_unchanged(session: Session) -> None:
             if check is not None:
                 checks[reward.name] = check
     for check in all_gather(checks).values():
-        report_check(check, ResumeError)
+        report_check(check, ChangedRunError)
 
 
 def _compare_scores(
@@ -334,8 +333,8 @@ def _compare_scores(
 
     name = f"reward {reward.name} is unchanged"
     consequence = (
-        "so gains would compare the scores of different rewards: restore the reward, start a new run with another "
-        "--name, or if it keeps state between calls, set evaluation.verify_rewards: false"
+        "so gains would compare the scores of different rewards: restore the reward, or if it keeps state "
+        "between calls, set evaluation.verify_rewards: false"
     )
     current_B = score_in_batches(chosen, reward, batch_size=config.sampling.batch_size, max_failed=1.0)
     difference_B = (current_B - stored_B)[current_B.isfinite()].abs()

@@ -18,7 +18,7 @@ from raftdiff.config.loading import (
 )
 from raftdiff.config.open_settings import fill_open_settings, list_default_options
 from raftdiff.config.paths import differs_only_in_paths, list_working_directories, make_paths_absolute
-from raftdiff.core.errors import OutageError, PeerError, ResumeError, StorageError, mask_passwords
+from raftdiff.core.errors import ChangedRunError, OutageError, PeerError, ResumeError, StorageError, mask_passwords
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import StageCost
 from raftdiff.runtime.checks import read_checks
@@ -263,12 +263,11 @@ def _check_settings(run: Run, checkpoint: Checkpoint | None) -> None:
 
     changes = {key: f"{key}: {old!r} -> {new!r}" for key, (old, new) in differences.items()}
     allowed = {key for key in changes if differs_only_in_paths(key, *differences[key]) and may_move(run.config, key)}
+    if "sampling.samples_per_prompt" in changes:
+        allowed.add("algorithm.options.keep")  # it counts among these samples
     forbidden = [change for key, change in changes.items() if is_immutable(key) and key not in allowed]
     if forbidden:
-        raise ResumeError(
-            f"{folder} was started with different settings ({'; '.join(forbidden)}): choose another --name for the "
-            "new ones"
-        )
+        raise ChangedRunError(f"{folder} was started with different settings ({'; '.join(forbidden)}): restore them")
     for change in changes.values():
         run.display.log(mask_passwords(f"resuming with {change}"))
 
@@ -303,6 +302,8 @@ def _get_reason_to_repeat_round(session: Session, checkpoint: Checkpoint) -> str
     run = session.run
     if is_saved_by_0_4(RunPaths(checkpoint.folder).config):
         return "raftdiff 0.4.0 divided it into other batches"
+    if "sampling.samples_per_prompt" in _diff_settings(run, RunPaths(checkpoint.folder).config):
+        return "sampling.samples_per_prompt has changed"
     reports = parse_metrics(checkpoint.file(session.paths.metrics.name), session.paths.metrics)
     phase = run.algorithm.phase(checkpoint.round + 1, reports)
     if phase.improve:  # the samples are from an earlier round, so repeating this one would not bring them back
@@ -332,7 +333,7 @@ def _check_checkpoint_inputs(run: Run, checkpoint: Checkpoint) -> None:
     """Raise ResumeError if the base model or the data changed, and warn if the source of a reward did."""
     fingerprint = run.policy.fingerprint()
     if checkpoint.meta["fingerprint"] != fingerprint:
-        raise ResumeError(
+        raise ChangedRunError(
             f"{checkpoint.folder} was made from another base model or adapter.init_from "
             f"({checkpoint.meta['fingerprint']}, here {fingerprint}); if the model has changed on the Hub, set "
             "model.revision in config.yaml to its earlier commit, which `hf cache ls --revisions` shows"
@@ -340,10 +341,7 @@ def _check_checkpoint_inputs(run: Run, checkpoint: Checkpoint) -> None:
     if checkpoint.meta["data"] != run.data_fingerprint:
         sections = (run.config.references, run.config.data)
         data_path = " or ".join(dict.fromkeys(section.path for section in sections if section and section.path))
-        raise ResumeError(
-            f"the data in {data_path} changed since {checkpoint.folder} was written: restore them, or start a new run "
-            "with another --name"
-        )
+        raise ChangedRunError(f"the data in {data_path} changed since {checkpoint.folder} was written: restore them")
     for name, source in get_reward_sources(run).items():
         saved_source = checkpoint.meta["rewards"].get(name, source)
         if saved_source != source and not _is_same_path(saved_source, source):

@@ -10,6 +10,7 @@ from raftdiff.runtime.torch_state import default_torch_state
 from raftdiff.storage.metrics import read_metrics
 
 from . import early_stopping, evaluation, publishing, sampling, scoring, selection, time_limit, train_stage
+from .new_run_advice import explain_new_run
 from .prompt_encoding import encode_prompts_ahead
 from .resume import back_up_run, explain_how_to_resume, start_or_resume
 from .run import Run, Session, open_session
@@ -40,7 +41,8 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
         PeerError: another process of the run has exited or cannot be reached.
     """
     with explain_how_to_resume(run), open_session(run) as session:
-        first_step = start_or_resume(session, resume=resume)
+        with explain_new_run(run):
+            first_step = start_or_resume(session, resume=resume)
         with back_up_run(session), run.tracker:
             reports = read_metrics(session.paths.metrics)
             encode_prompts_ahead(session, first_round=max(1, len(reports)))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import shutil
 from pathlib import Path
 
@@ -12,9 +13,13 @@ from diffusers import DiffusionPipeline
 from PIL import Image
 
 import raftdiff
+from raftdiff.assembly.resolve import resolve
+from raftdiff.assembly.resumed_config import prepare_resume
 from raftdiff.config.comparison import merge_settings
 from raftdiff.config.loading import load_config
+from raftdiff.config.recipes import DEFAULTS
 from raftdiff.core.errors import WeightsError
+from raftdiff.storage.metrics import read_metrics
 from support.cli import run_cli, run_cli_failing
 from support.references import RED, write_examples
 from support.tiny_runs import make_tiny_pipeline
@@ -113,3 +118,57 @@ def test_other_checkpoint_keeps_the_loras_of_the_base(write_run_config, finished
         images.append(Image.open(min(output.glob("*.png"))).tobytes())
     torch.testing.assert_close(weights[1], weights[0])
     assert images[1] == images[0]
+
+
+@pytest.mark.parametrize(("options", "pairs_per_prompt"), [({}, [2, 8, 1]), ({"keep": 2}, [2, 2])])
+def test_only_derived_values_follow_an_edit(write_run_config, options, pairs_per_prompt):
+    rewards = [{"name": "image-stats", "options": {"metric": "saturation"}}]  # without ties
+    folder = train(
+        write_run_config(sampling={"samples_per_prompt": 4}, algorithm={"options": options}, rewards=rewards)
+    )
+    for round, samples_per_prompt in zip(range(2, len(pairs_per_prompt) + 1), (16, 2), strict=False):
+        edit(folder, sampling={"samples_per_prompt": samples_per_prompt}, evaluation={"early_stopping": False})
+        run("resume", folder, "--rounds", round)
+    assert [report.selected / 2 for report in read_metrics(folder / "metrics.jsonl")[1:]] == pairs_per_prompt
+
+
+@pytest.mark.parametrize("file", ["config.yaml", "given.yaml"])  # as `resume` and `align` have them
+def test_run_keeps_the_defaults_of_the_version_that_started_it(write_run_config, monkeypatch, file):
+    folder = train(write_run_config(adapter={"rank": None}))
+    monkeypatch.setitem(DEFAULTS, "adapter.rank", 3)
+    assert resolve(prepare_resume(load_config(folder / file))).adapter == load_config(folder / "config.yaml").adapter
+
+
+def run_advised_command(folder: Path) -> Path:
+    """Run the command that the refusal to resume ends with, and return the folder of the new run."""
+    line = run_cli_failing("resume", folder, "--allow-code", code=1)
+    run(*shlex.split(line.split("`")[-2])[1:])
+    return folder.with_name(f"{folder.name}-2")
+
+
+@pytest.mark.parametrize(
+    ("changes", "continues"),
+    [
+        ({"prompts": {"source": ["a cat's hat", "a dog"]}}, True),
+        ({"rewards": [{"name": "jpeg", "weight": -2}]}, True),
+        ({"algorithm": {"name": "dpo"}}, True),
+        ({"adapter": {"rank": 4}}, False),
+    ],
+)
+def test_refusal_gives_a_command_that_applies_the_change(finished_run, tmp_path, changes, continues):
+    folder = shutil.copytree(finished_run, tmp_path / "my runs" / "first")
+    edit(folder, **changes)
+    new_folder = run_advised_command(folder)
+    config = load_config(new_folder / "config.yaml")
+    assert config.adapter.init_from == (str(folder / "lora") if continues else None)
+    edit(new_folder, **changes)
+    assert load_config(new_folder / "config.yaml") == config
+
+
+def test_refusal_of_an_edited_file_gives_a_command(write_run_config, tmp_path):
+    prompts = tmp_path / "prompts.txt"
+    prompts.write_text("a cat\na dog\n")
+    (tmp_path / "mine.py").write_text("def red(images): return [image.getpixel((0, 0))[0] for image in images]")
+    folder = train(write_run_config(prompts={"source": str(prompts)}, rewards=[{"name": f"{tmp_path}/mine.py:red"}]))
+    prompts.write_text("a cat\na dog\na bird\n")
+    assert read_metrics(run_advised_command(folder) / "metrics.jsonl")[1].requested == 6

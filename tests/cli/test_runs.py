@@ -6,8 +6,8 @@ import shutil
 
 import pytest
 
-from raftdiff.api import find_unused_name
 from raftdiff.config.loading import load_config
+from raftdiff.config.paths import find_unused_name
 from raftdiff.storage.metrics import is_finished
 from support.cli import run_cli, run_cli_failing
 from support.disk import limit_file_size

@@ -44,11 +44,12 @@ PAPER_OPTIONS: dict[str, dict[str, Any]] = {
     "rest": {"baseline": False, "keep_ties": True},
     "rwr": {"baseline": False, "keep_ties": True},
     "dpo": {"relative": False, "nll_weight": 0.0},
+    "policy-gradient": {"timestep_fraction": 1.0},
     "ppo": {"keep_ties": True},
     "reward-gradient": {"variant": "draft", "reward_cap": None},
 }
 TUNED_SETTINGS: dict[str, dict[str, Any]] = {
-    "demo": {
+    "shapes-aesthetic": {
         "rounds": 3,
         "rewards": TOY_REWARDS,
         "adapter": {"targets": "all"},
@@ -122,7 +123,9 @@ def run_or_resume(config: RunConfig, rewards: Mapping[str, Reward] | None = None
     """Train a run, or resume it from its folder. `rewards` are objects for names that are not registered."""
     config = resolve(config)
     config = resolve_triggers(config, create_algorithm(config))
-    config = resolve_dtypes(config, resolve_device(config, build_accelerator(config)), reward_objects=rewards or {})
+    config = resolve_dtypes(
+        config, resolve_device(config, build_accelerator(config)), reward_objects=rewards or {}, allow_code=True
+    )
     begun = (config.folder / "config.yaml").exists()
     unbounded = {"budget": None}  # a run may resume with a larger budget
     saved_config = resolve(load_saved_config(config.paths.config)) if begun else config
@@ -130,7 +133,7 @@ def run_or_resume(config: RunConfig, rewards: Mapping[str, Reward] | None = None
         raise SystemExit(f"{config.folder} holds a run with other settings; remove it, or choose another --output")
     with TimingDisplay(console, config) as display:
         display.log(f"{config.name}:")
-        return run_rounds(build(config, rewards=rewards, display=display), resume=begun)
+        return run_rounds(build(config, rewards=rewards, display=display, allow_code=True), resume=begun)
 
 
 def compare_runs(

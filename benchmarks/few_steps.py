@@ -146,7 +146,7 @@ def evaluate_model(folder: Path, model: str, steps: int, guidance_scale: float) 
         "evaluation.seeds_per_prompt": SEEDS_PER_PROMPT,
         "evaluation.held_out_rewards": HELD_OUT_REWARDS,
     }
-    config = configure_preset("demo", str(folder), f"{Path(model).name}-{steps}-steps", settings)
+    config = configure_preset("shapes-aesthetic", str(folder), f"{Path(model).name}-{steps}-steps", settings)
     with handle_stop_signals() as stop:
         [evaluation] = evaluate_base(Session(build(config, trains=False), stop))
     return evaluation
@@ -182,7 +182,7 @@ def train_adapter(folder: Path, student: Path) -> Path:
         "evaluation.seeds_per_prompt": SEEDS_PER_PROMPT,
         "evaluation.held_out_rewards": HELD_OUT_REWARDS,
     }
-    return run_or_resume(configure_preset("demo", str(folder), "adapter", settings)).lora_path
+    return run_or_resume(configure_preset("shapes-aesthetic", str(folder), "adapter", settings)).lora_path
 
 
 def configure_comparison(folder: Path, student: Path, adapter: Path, seeds: Sequence[int]) -> raftdiff.CompareConfig:
@@ -195,7 +195,7 @@ def configure_comparison(folder: Path, student: Path, adapter: Path, seeds: Sequ
         "evaluation": {"seeds_per_prompt": SEEDS_PER_PROMPT, "held_out_rewards": HELD_OUT_REWARDS},
         "tracker": "none",
     }
-    base = merge_settings(TUNED_SETTINGS["demo"], base, {"evaluation": {"early_stopping": False}})
+    base = merge_settings(TUNED_SETTINGS["shapes-aesthetic"], base, {"evaluation": {"early_stopping": False}})
     methods: dict[str, Any] = {
         "raft": {"algorithm": {"options": {"baseline": False}}},
         "raft-adapter": {"algorithm": {"options": {"baseline": False}}, "model": {"training_adapter": str(adapter)}},
@@ -207,7 +207,7 @@ def configure_comparison(folder: Path, student: Path, adapter: Path, seeds: Sequ
             "training": {"batch_size": 8},  # a row costs more than in RAFT
         }
     return raftdiff.CompareConfig(
-        output=str(folder), preset="demo", base=base, methods=methods, seeds=tuple(seeds), budget=None
+        output=str(folder), preset="shapes-aesthetic", base=base, methods=methods, seeds=tuple(seeds), budget=None
     )
 
 

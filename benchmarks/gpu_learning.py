@@ -42,7 +42,7 @@ TINY_SETTINGS = {  # for `--tiny`, which tests the code and learns nothing
 }
 
 PRESET = "sd15-aesthetic"
-TINY_PRESET = "demo"
+TINY_PRESET = "shapes-aesthetic"
 NUM_IMAGES = 2048  # that each run of the experiment trains on; the four take about an hour of an RTX 4090
 NUM_TINY_IMAGES = 4
 # Of the default `training.target_drift`. The drift grows with the square of the step size.

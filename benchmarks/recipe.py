@@ -7,6 +7,7 @@ student, or replace the reward with noise. `sentiment`, `rings` and the photos d
 its folder in `--output`.
 
     python -m benchmarks.recipe
+    python -m benchmarks.recipe --cases unet-left transformer-left unet-rating transformer-rating --against 0.5.0
     python -m benchmarks.recipe --cases unet-easy transformer-easy unet-counting --algorithms raft
     python -m benchmarks.recipe --cases unet-easy transformer-easy --algorithms raft --seeds 0 --version 0.4.0
     python -m benchmarks.recipe --cases unet-counting --images 6144 --round-images 32
@@ -30,6 +31,7 @@ from pathlib import Path
 from statistics import mean, stdev
 from typing import Any
 
+import numpy as np
 import torch
 import yaml
 
@@ -45,15 +47,19 @@ from raftdiff.workflows.evaluate import evaluate_lora
 from raftdiff.workflows.report import rewrite_report
 from tools.shapes.flow import FLOW_DIR
 
-from . import datasets, subject, timed_run
+from . import datasets, subject, tastes, timed_run
 from .common import TOY_CLIP, TOY_REWARDS, build_parser, print_table, run_or_resume
 from .few_steps import STUDENT_STEPS, find_student
 from .models import MODELS, describe_model
-from .time_to_gain import OLD_VERSION, install_old_version
+from .time_to_gain import OLD_COMMITS, install_old_version
 
-TASKS = {"easy": 512, "counting": 1536, "detail": 64, "car": 96}
-"""The number of training images of each task. The first two are for the toy models, and the others for the photos."""
+TASKS = {"left": 512, "rating": 512, "easy": 512, "counting": 1536, "detail": 64, "car": 96}
+"""The number of training images of each task. The last two are for the photos, and the others for the toy models."""
 TABLE = {
+    "unet-left": ["raft"],
+    "transformer-left": ["raft"],
+    "unet-rating": ["raft"],
+    "transformer-rating": ["raft"],
     "unet-easy": ["raft", "reward-gradient", "dpo", "rest", "rwr", "policy-gradient", "nft", "ram"],
     "transformer-easy": ["raft", "reward-gradient", "dpo", "rest"],
     "transformer-bf16-easy": ["raft"],
@@ -72,7 +78,9 @@ TABLE = {
 SHORT_CASES = ("unet", "transformer")
 """The models of `configure_short_case`."""
 OTHER_ALGORITHMS = ["raft", "reward-gradient"]  # of the other cases
-ROUND_IMAGES = 128
+ROUND_IMAGES = 64
+OLD_ROUND_IMAGES = 128  # in the presets of the older versions
+TASTE_EVALUATION_IMAGES = 192  # between evaluations, to find when a run reaches the gain of an older version
 SMALL_ROUND_IMAGES = 32
 ADAPTERS = {"rank-4": {"rank": 4}, "rank-64": {"rank": 64}, "alpha-4": {"alpha": 4}, "alpha-64": {"alpha": 64}}
 STUDENT_CASES = {
@@ -82,9 +90,12 @@ STUDENT_CASES = {
 }
 COLUMNS = ["case", "algorithm", "gain, by seed", "mean", "in stds", "judge", "diversity", "verdicts"]
 COLUMNS += ["passes", "CPU seconds", "rounds near the target drift"]
+VERSION_COLUMNS = ["older gain, by seed", "passes to its mean, over its own"]
 FULLY_RIGHT = "fully-right"
 # By case or task, in their own units. Other cases report the combined reward.
 GAIN_METRICS = {
+    "left": "left",
+    "rating": "shapes-rating",
     "easy": "shapes-rating",
     "counting": FULLY_RIGHT,
     "detail": "jpeg",
@@ -92,6 +103,7 @@ GAIN_METRICS = {
     "rings": "ring",
     "counting-examples": FULLY_RIGHT,
 }
+TASTES = {"left": {"name": f"{tastes.__file__}:left", "label": "left"}, "rating": {"name": "shapes-rating"}}
 SHARPNESS = {"name": "image-stats", "label": "sharpness", "options": {"metric": "sharpness"}}
 OFFLINE_DPO = {"name": "dpo", "options": {"source": "offline"}}
 SST2 = {"model": "distilbert/distilbert-base-uncased-finetuned-sst-2-english", "label": "POSITIVE"}
@@ -113,11 +125,11 @@ class NoiseReward(DifferentiableReward):
 
 
 def describe_toy_model(guidance_scale: float) -> dict[str, Any]:
-    """Return the toy model with the demo's prompts. It takes as many samples as the presets."""
-    demo = load_preset("demo")
+    """Return the toy model with prompts for single objects. It takes as many samples as the presets."""
+    preset = load_preset("shapes-aesthetic")
     return {
         "model": "shapes",
-        "prompts": demo.prompts.source,
+        "prompts": preset.prompts.source,
         "rewards": TOY_REWARDS,
         "sampling": {
             "num_inference_steps": 10,
@@ -125,7 +137,7 @@ def describe_toy_model(guidance_scale: float) -> dict[str, Any]:
             "samples_per_prompt": 4,
             "batch_size": 64,
         },
-        "evaluation": {"prompts": demo.evaluation.prompts, "every": 4, "held_out_rewards": ["shapes-oracle"]},
+        "evaluation": {"prompts": preset.evaluation.prompts, "every": 4, "held_out_rewards": ["shapes-oracle"]},
     }
 
 
@@ -143,6 +155,9 @@ def describe_task(task: str) -> dict[str, Any]:
             "evaluation": {"seeds_per_prompt": 16, "held_out_rewards": [SHARPNESS]},
         }
     settings = describe_toy_model(5.0)
+    if task in TASTES:  # beside the oracle, at an equal weight
+        settings["evaluation"]["held_out_rewards"] = [TOY_CLIP]
+        return settings | {"prompts": {"source": "shapes:open/144/77"}, "rewards": [TASTES[task], "shapes-oracle"]}
     settings["sampling"]["num_inference_steps"] = 20
     settings["evaluation"]["held_out_rewards"].append("shapes-rating")
     if task == "counting":  # prompts for two or three objects, and the oracle's fraction of checks as the reward
@@ -304,36 +319,35 @@ def train(config: RunConfig) -> Result:
     return run_or_resume(config, rewards={reward.name: reward for reward in rewards})
 
 
-def train_old_version(settings: dict[str, Any], output: Path) -> Result:
-    """Run or resume a case with `OLD_VERSION` in another process, and read its folder with this version."""
+def train_old_version(version: str, settings: dict[str, Any], output: Path) -> Result:
+    """Run or resume a case with an older version in another process, and read its folder with this version."""
     folder = Path(settings["output"], settings["name"])
     if not (folder / "lora").exists():
-        environment = os.environ | {"PYTHONPATH": str(install_old_version(output))}
+        environment = os.environ | {"PYTHONPATH": str(install_old_version(version, output))}
         file = output / f"{settings['name']}.yaml"
         file.write_text(yaml.safe_dump(settings), encoding="utf-8")
         subprocess.run([sys.executable, "-P", timed_run.__file__, file], env=environment, check=True)
     return rewrite_report(folder)
 
 
-def measure(case: str, algorithm: str, seed: int, args: Namespace) -> Result:
+def measure(case: str, algorithm: str, seed: int, version: str, args: Namespace) -> Result:
     """Run or resume a case with the options of the command line."""
     output = Path(args.output).absolute()
-    variant = [args.version, f"{args.images}x{args.round_images}"]
+    variant = [version, f"{args.images}x{args.round_images}"]
     name = "-".join([case, algorithm, *variant, *args.set, str(seed)]).replace("=", "-")
-    settings = _name_run(name, algorithm, seed, output) | describe_case(
-        case, algorithm, output, args.images, args.round_images
-    )
+    is_old = version in OLD_COMMITS
+    round_images = args.round_images or (OLD_ROUND_IMAGES if is_old and not case.startswith("photos") else 0)
+    settings = _name_run(name, algorithm, seed, output)
+    settings |= describe_case(case, algorithm, output, args.images, round_images)
+    if case.rpartition("-")[2] in TASTES and not is_old:
+        settings["evaluation"]["every"] = math.ceil(TASTE_EVALUATION_IMAGES / (round_images or ROUND_IMAGES))
     for assignment in args.set:
         key, _, text = assignment.partition("=")
         change = yaml.safe_load(text)
         for section in reversed(key.split(".")):
             change = {section: change}
         settings = merge_settings(settings, change)
-    result = (
-        train_old_version(settings, output)
-        if args.version == OLD_VERSION
-        else train(parse_config(settings, where=name))
-    )
+    result = train_old_version(version, settings, output) if is_old else train(parse_config(settings, where=name))
     if "nf4" not in case:
         return result
     unquantized = evaluate_lora(result.folder, model=FLOW_DIR)
@@ -356,14 +370,12 @@ def compute_gain(case: str, result: Result) -> float:
 
 
 def list_drift_ratios(result: Result) -> list[float]:
-    """Return the drift of each round over its target, which shrinks with the square of the rate's factor."""
+    """Return the drift of each round over its target, which grows with the square of the step's scale."""
     training = result.config.training
     ratios = []
     for report in result.reports[1:]:
-        if "drift" in report.training and training.target_drift:
-            schedule_factor = 1 / report.round if training.schedule == "inverse-sqrt" else 1.0
-            target = training.target_drift * schedule_factor * report.phase.lr_scale**2
-            ratios.append(report.training["drift"] / target)
+        if {"drift", "step_scale"} <= report.training.keys() and training.target_drift:
+            ratios.append(report.training["drift"] / (training.target_drift * report.training["step_scale"] ** 2))
     return ratios
 
 
@@ -372,7 +384,9 @@ def summarize(case: str, results: Sequence[Result]) -> list[str]:
     gains = [compute_gain(case, result) for result in results]
     metric = get_gain_metric(case)
     base_std = mean(stdev(result.base[0].per_sample[metric]) for result in results)
+    is_taste = case.rpartition("-")[2] in TASTES
     judge = results[0].config.evaluation.held_out_rewards[0].reported_name
+    oracle = f", oracle {mean(r.aligned[0].gains['shapes-oracle'].mean for r in results):+.3f}" if is_taste else ""
     judge_gain = mean(result.aligned[0].gains[judge].mean for result in results)
     diversity = mean(
         result.aligned[0].metrics["diversity"].mean / result.base[0].metrics["diversity"].mean for result in results
@@ -382,7 +396,7 @@ def summarize(case: str, results: Sequence[Result]) -> list[str]:
         ", ".join(f"{gain:+.2f}" for gain in gains),
         f"{mean(gains):+.2f}",
         f"{mean(gains) / base_std:+.2f}",
-        f"{judge_gain:+.3f}",
+        f"{judge_gain:+.3f}{oracle}",
         f"{diversity:.0%}",
         ", ".join(result.verdict.kind for result in results),
         f"{mean(count_training_passes(result.reports) for result in results):,.0f}",
@@ -391,24 +405,52 @@ def summarize(case: str, results: Sequence[Result]) -> list[str]:
     ]
 
 
+def count_passes_to_gain(case: str, result: Result, gain: float) -> float:
+    """Return the training passes after which a run first had a gain, interpolated between its evaluations, or inf."""
+    last_passes = 0
+    last_gain = 0.0
+    for report in result.reports[1:]:
+        if not report.evaluations:
+            continue
+        passes = count_training_passes(result.reports[: report.round + 1])
+        reached = report.evaluations[0].gains[get_gain_metric(case)].mean
+        if reached >= gain:
+            return float(np.interp(gain, [last_gain, reached], [last_passes, passes]))
+        last_passes = passes
+        last_gain = reached
+    return math.inf
+
+
+def compare_versions(case: str, results: Sequence[Result], old_results: Sequence[Result]) -> list[str]:
+    """Return the cells of `VERSION_COLUMNS`."""
+    old_gains = [compute_gain(case, result) for result in old_results]
+    old_passes = mean(count_training_passes(result.reports) for result in old_results)
+    passes = mean(count_passes_to_gain(case, result, mean(old_gains)) for result in results)
+    return [", ".join(f"{gain:+.2f}" for gain in old_gains), f"{passes / old_passes:.2f}"]
+
+
 def main() -> None:
     parser = build_parser(__doc__ or "", cases=list(TABLE), algorithms=["all"], seeds=[0, 1, 2])
     parser.add_argument("--images", type=int, default=0, help="training images of a task, instead of its own number")
     parser.add_argument("--round-images", type=int, default=0, help="images in a round, instead of the presets'")
-    parser.add_argument("--version", choices=["current", OLD_VERSION], default="current", help="of raftdiff")
+    parser.add_argument("--version", choices=["current", *OLD_COMMITS], default="current", help="of raftdiff")
+    parser.add_argument("--against", choices=list(OLD_COMMITS), help="also run this version, and compare with it")
     parser.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE", help="settings instead of the defaults")
     args = parser.parse_args()
     rows = []
     for case in args.cases:
         for algorithm in TABLE.get(case, OTHER_ALGORITHMS) if args.algorithms == ["all"] else args.algorithms:
             try:
-                results = [measure(case, algorithm, seed, args) for seed in args.seeds]
+                results = [measure(case, algorithm, seed, args.version, args) for seed in args.seeds]
             except ConfigError as error:
                 rows.append([case, algorithm, f"rejected: {error}"])
-            else:
-                rows.append([case, algorithm, *summarize(case, results)])
+                continue
+            rows.append([case, algorithm, *summarize(case, results)])
+            if args.against:
+                old_results = [measure(case, algorithm, seed, args.against, args) for seed in args.seeds]
+                rows[-1] += compare_versions(case, results, old_results)
     title = "Gains of the exported LoRA on held-out prompts. The judge is not trained on. Costs are without evaluations"
-    print_table(f"\n{title}", COLUMNS, rows)
+    print_table(f"\n{title}", COLUMNS + VERSION_COLUMNS if args.against else COLUMNS, rows)
 
 
 if __name__ == "__main__":

@@ -379,7 +379,9 @@ def count_flops(function: Callable[[], Any]) -> int:
 
 def overhead(output: str) -> float:
     """Seconds of a whole round over the sum of its stages, minus one."""
-    config = configure_preset("demo", output, "throughput-round", {"rounds": 1, "evaluation.seeds_per_prompt": 1})
+    config = configure_preset(
+        "shapes-aesthetic", output, "throughput-round", {"rounds": 1, "evaluation.seeds_per_prompt": 1}
+    )
     began = time.perf_counter()
     result = run_or_resume(config)
     whole = time.perf_counter() - began

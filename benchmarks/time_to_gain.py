@@ -1,11 +1,11 @@
-"""How long do the demos take, and what do they gain, side by side with those of version 0.4.0?
+"""How long do the demos take, and what do they gain, side by side with those of an older version?
 
-Each version runs its own presets. Those of `demo` differ in the guidance scale and the weights of the rewards, so their
+Each version runs its own presets. Those of `demo` differ in their prompts and their rewards, so their
 gains start from other scores. Each run is a new process with one thread. The old version comes from this repository's
 history. "Rounds" is the CPU time without the start-up and without the first and the last evaluation.
 
     python -m benchmarks.time_to_gain
-    python -m benchmarks.time_to_gain --cases demo --seeds 0
+    python -m benchmarks.time_to_gain --cases demo --seeds 0 --version 0.4.0
 """
 
 from __future__ import annotations
@@ -26,17 +26,16 @@ from raftdiff.config.comparison import merge_settings
 
 from .common import parse_args, print_table
 
-OLD_COMMIT = "e7f89d7c"
-OLD_VERSION = "0.4.0"
+OLD_COMMITS = {"0.4.0": "e7f89d7c", "0.5.0": "ca8fc9ae"}
 REPOSITORY = Path(__file__).parents[1]
 METRICS = {"demo": ["reward", "shapes-rating", "shapes-oracle"], "photos": ["siglip", "vit-car-or-truck", "sharpness"]}
 
 
-def install_old_version(output: Path) -> Path:
-    """Install `OLD_COMMIT` without its dependencies, and return the folder to put on PYTHONPATH."""
-    target = output / OLD_COMMIT
+def install_old_version(version: str, output: Path) -> Path:
+    """Install one of `OLD_COMMITS` without its dependencies, and return the folder to put on PYTHONPATH."""
+    target = output / OLD_COMMITS[version]
     if not target.exists():
-        requirement = f"git+{REPOSITORY.as_uri()}@{OLD_COMMIT}"
+        requirement = f"git+{REPOSITORY.as_uri()}@{OLD_COMMITS[version]}"
         pip = [sys.executable, "-m", "pip", "install", "--quiet"]
         subprocess.run([*pip, "--no-deps", "--target", target, requirement], check=True)
     return target
@@ -98,16 +97,16 @@ def summarize(results: list[dict[str, float]], old_results: list[dict[str, float
 
 
 def main() -> None:
-    args = parse_args(__doc__ or "", cases=list(METRICS), seeds=[0, 1, 2])
+    args = parse_args(__doc__ or "", cases=list(METRICS), seeds=[0, 1, 2], version="0.5.0")
     output = Path(args.output).absolute() / "time-to-gain"
-    roots = {OLD_VERSION: install_old_version(output), "current": REPOSITORY}
+    roots = {args.version: install_old_version(args.version, output), "current": REPOSITORY}
     for case in args.cases:
         results: dict[str, list[dict[str, float]]] = {version: [] for version in roots}
         for seed in args.seeds:  # the versions take turns, in case the machine's speed changes
             for version, root in roots.items():
                 settings = read_settings(case, root) | {"seed": seed}
                 results[version].append(time_run(settings, output / f"{case}-{version}-{seed}", root))
-        rows = [[version, *summarize(results[version], results[OLD_VERSION], METRICS[case])] for version in roots]
+        rows = [[version, *summarize(results[version], results[args.version], METRICS[case])] for version in roots]
         columns = ["version", "rounds", "whole command", "passes in the rounds", *METRICS[case]]
         print_table(f"\n{case}: mean CPU time, and the gains of the last round by seed", columns, rows)
 

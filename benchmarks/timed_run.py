@@ -1,4 +1,4 @@
-"""Train a run, and record the CPU time of its rounds. It runs with this version, and as a script with 0.4.0.
+"""Train a run, and record the CPU time of its rounds. It runs with this version, and as a script with older ones.
 
 python benchmarks/timed_run.py run.yaml
 """
@@ -62,7 +62,10 @@ def main() -> None:
     configure_logging()
     config = load_config(sys.argv[1])
     with TimingDisplay(Console(), config) as display:
-        run_rounds(build(config, pipeline=load_without_t5(config), display=display), resume=config.paths.has_run)
+        run_rounds(
+            build(config, pipeline=load_without_t5(config), display=display, allow_code=True),
+            resume=config.paths.has_run,
+        )
 
 
 if __name__ == "__main__":

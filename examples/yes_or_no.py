@@ -104,7 +104,7 @@ def build_config(output: str, seeds: Sequence[int], models_dir: Path) -> Compare
         "prompts": TRAIN_PROMPTS,
         "rewards": rewards,
         "sampling": {"samples_per_prompt": 8, "batch_size": 48, "num_inference_steps": 10, "guidance_scale": 1.5},
-        "training": {"target_drift": 0.1, "timesteps": "highest-noise"},  # the model is not distilled
+        "training": {"target_drift": 0.1, "timesteps": "balanced"},  # the model is not distilled
         "evaluation": {
             "prompts": HELD_OUT_PROMPTS,
             "seeds_per_prompt": 8,

@@ -19,11 +19,11 @@ from raftdiff.functional.image_statistics import STATISTICS
 
 from . import outputs
 
-DIFFERENTIABLE_METRICS = ("sharpness", "saturation", "grid-energy")
+DIFFERENTIABLE_METRICS = ("brightness", "sharpness", "saturation", "grid-energy")
 
 
 class ImageStatsReward(DifferentiableReward):
-    """A statistic of the image: sharpness, saturation, color entropy, edge density or grid energy."""
+    """A statistic of the image: brightness, sharpness, saturation, color entropy, edge density or grid energy."""
 
     is_statistic = True
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import math
 
+import numpy as np
 import torch
 from diffusers import (
     CogVideoXDDIMScheduler,
@@ -29,7 +30,8 @@ from raftdiff.runtime.memory import to_device
 from .conversions import eps_to_v, eps_to_x0, v_to_x0, velocity_to_eps, velocity_to_x0, x0_to_eps, x0_to_v
 
 SHIFTED_DISTRIBUTIONS = ("logit-normal", "mode")
-NOISE_LEVEL_DISTRIBUTIONS = ("high-noise", "highest-noise")
+NOISE_LEVEL_DISTRIBUTIONS = ("high-noise", "highest-noise", "balanced")
+BAND_EDGES = (0.5, 0.85, 0.94, 0.98, 1.0)  # the noise levels at the quartiles of `balanced`
 MODE_SCALE = 1.29  # as in the SD 3 paper and in diffusers' training script
 # Of alpha^2 and sigma^2 where a velocity divides by them. Stable Diffusion ends at an alpha^2 of 0.0047, but DDPM's
 # schedule at 0.00004, which would magnify the model's smallest errors 25,000 times.
@@ -110,11 +112,12 @@ class NoiseSchedule:
         flow matching, both are then shifted like the sampling steps, t' = s t / (1 + (s - 1) t), as in diffusers'
         training script for SD 3. The density of `high-noise` is proportional to the noise level
         sigma / (alpha + sigma) (arXiv 2605.10759), and that of `highest-noise` to its cube. The noise level is t in
-        flow matching, and stands for the same signal-to-noise ratio in every schedule.
+        flow matching, and stands for the same signal-to-noise ratio in every schedule. `balanced` draws a quarter of
+        its noise levels from each band between the `BAND_EDGES`.
 
         Args:
             quantile_B: quantiles in [0, 1), [B].
-            distribution: `uniform`, `high-noise`, `highest-noise`, `logit-normal` or `mode`.
+            distribution: `uniform`, `high-noise`, `highest-noise`, `balanced`, `logit-normal` or `mode`.
             shift: the shift s for this image size, if it is dynamic. Defaults to the constant one.
 
         Returns:
@@ -125,6 +128,9 @@ class NoiseSchedule:
             time_B = quantile_B.sqrt()
         elif distribution == "highest-noise":
             time_B = quantile_B.sqrt().sqrt()
+        elif distribution == "balanced":
+            level_B = np.interp(quantile_B.numpy(), np.linspace(0, 1, len(BAND_EDGES)), BAND_EDGES)
+            time_B = torch.from_numpy(level_B).float()
         elif distribution == "logit-normal":
             normal_B = torch.special.ndtri(quantile_B.double().clamp(1e-6, 1 - 1e-6))
             time_B = torch.sigmoid(normal_B).float()

@@ -56,7 +56,7 @@ class Imitation(Algorithm):
     baseline: bool = field()  # without the default that it would inherit
     """Images only. Also train away from worse samples of the same prompt, so that selecting at random has no expected
     gradient. Runs on images turn it on unless they have a teacher or no sample to spare. `false` is the paper's."""
-    reference_weight: UnitInterval = 0.1
+    reference_weight: UnitInterval = 0.2
     """With `baseline`, how strongly each round is drawn back towards the base model, from 0 to 1. What the rewards do
     not keep asking for then fades, instead of adding up. Costs a forward pass of each loser."""
     keep_ties: bool

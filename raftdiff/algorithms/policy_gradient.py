@@ -23,6 +23,7 @@ log-probability. All tokens of a text have the text's advantage, and the loss is
 training example.
 
 Departures from the papers:
+- runs on images train only on the first 40% of the steps (`timestep_fraction`);
 - the mean and std of a prompt's rewards are those of its K samples in the round, not running statistics as in DDPO;
 - the KL penalty of a step is exact: |mean - mean_ref|^2 / (2 std^2), averaged over dimensions. Flow-GRPO's code divides
   by 2 s^2, without the dt of std^2 = s^2 |dt|, so its weight is 1 / |dt| times ours. The penalty of a token is an
@@ -48,7 +49,7 @@ import torch
 from pydantic.dataclasses import dataclass
 
 from raftdiff.config import recipes
-from raftdiff.config.schema import NonNegativeFloat, PositiveFloat, PositiveInt, RunConfig
+from raftdiff.config.schema import NonNegativeFloat, PositiveFloat, PositiveFraction, PositiveInt, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError, TrainingError
 from raftdiff.core.policy import FP32_ROUNDING, ImagePolicy, Policy, TextPolicy
@@ -95,9 +96,12 @@ class PolicyGradient(Algorithm):
     """Weight of the KL penalty towards the base model: exact for a denoising step, per latent dimension, and estimated
     for a token. For flow matching it is Flow-GRPO's beta times the step size: 0.0044 for their 0.04, at 10 steps.
     0 turns it off and saves a forward pass."""
+    timestep_fraction: PositiveFraction = 1.0
+    """Fraction of each trajectory to train on, from its noisy start. The gradients of late steps are large, but nearly
+    all noise, so runs on images take 0.4 unless `steps_per_sample` or `last_step` is set. A reward for fine texture may
+    need 1, as in the papers."""
     steps_per_sample: PositiveInt | None = None
-    """Number of denoising steps to train on in each trajectory, chosen at random for each sample. Defaults to all."""
-
+    """Number of these denoising steps to train on, chosen at random for each sample. Defaults to all."""
     last_step: bool = False
     """Whether to train on the last step of flow-matching models too, where the density is by far the steepest."""
 
@@ -122,12 +126,14 @@ class PolicyGradient(Algorithm):
 
     def validate(self, config: RunConfig) -> None:
         """Reject incompatible options, and settings that make training off-policy. See `Algorithm.validate`."""
-        steps = config.sampling.num_rollout_steps
+        steps = math.ceil(self.timestep_fraction * config.sampling.num_rollout_steps)
         problems = []
         if self._bounds_drift and self.kl_weight > 0:
             problems.append(f"kl_weight must be 0 with form: {self.form}")
         if self.steps_per_sample is not None and self.steps_per_sample > steps:
-            problems.append(f"steps_per_sample must be at most the {steps} sampling steps")
+            problems.append(f"steps_per_sample must be at most the {steps} sampling steps in timestep_fraction")
+        if self.last_step and self.timestep_fraction < 1:
+            problems.append("timestep_fraction must be 1 with last_step")
         if self.last_step and config.sampling.trajectory_sampler == "cps":
             problems.append("last_step must be false: the last step of sampling.trajectory_sampler: cps has no density")
         if self.form == "score" and config.training.steps != 1:
@@ -166,7 +172,7 @@ class PolicyGradient(Algorithm):
         return examples
 
     def _choose_steps(self, sample: Sample, round: int, seed: int) -> list[int | None]:
-        steps = sample.steps
+        steps = sample.steps[: math.ceil(self.timestep_fraction * len(sample.steps))]
         if not self.last_step and sample.trajectory is not None and sample.trajectory.is_flow_matching:
             last = len(sample.trajectory.log_prob_T) - 1
             earlier_steps = [step for step in steps if step != last]

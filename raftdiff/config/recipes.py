@@ -18,17 +18,12 @@ Recipe = dict[str, Any]
 
 TARGET_DRIFTS = {"image": 0.1, "text": 0.03}
 DISTILLED_TARGET_DRIFT = 0.02  # the drift is relative to the denoising error, which is large for a distilled model
-FULL_ROUND_SAMPLES = 128  # a smaller round has a noisier gradient, and a lower target
+EARLY_STEP_FRACTION = 0.4  # later steps have the largest policy gradients, but their noise hardly changes the image
 MAX_ROLLOUT_STEPS = 10  # as in the published recipes for SD 3.5 (arXiv 2505.05470)
 
 
-def _choose_full_target_drift(config: RunConfig) -> float:
+def _choose_target_drift(config: RunConfig) -> float:
     return DISTILLED_TARGET_DRIFT if config.sampling.is_distilled else TARGET_DRIFTS["image"]
-
-
-def _scale_target_drift(config: RunConfig) -> float:
-    num_samples = (config.prompts.per_round or math.inf) * config.sampling.samples_per_prompt
-    return round(_choose_full_target_drift(config) * min(1.0, math.sqrt(num_samples / FULL_ROUND_SAMPLES)), 4)
 
 
 def _limit_rollout_steps(config: RunConfig) -> int | None:
@@ -49,9 +44,16 @@ def choose_dpo_source(config: RunConfig) -> str:
     return "offline" if config.vote_reward else "online"
 
 
+def _choose_timestep_fraction(config: RunConfig) -> float:
+    options = config.algorithm.options
+    chooses_steps = options.get("steps_per_sample") or options.get("last_step")
+    return cast(float, options.get("timestep_fraction", 1.0 if chooses_steps else EARLY_STEP_FRACTION))
+
+
 def _count_steps_of_eight_images(config: RunConfig) -> int:
     steps_per_sample = cast(int | None, config.algorithm.options.get("steps_per_sample"))
-    return 8 * (steps_per_sample or config.sampling.num_rollout_steps)
+    num_steps = config.sampling.rollout_steps or _limit_rollout_steps(config) or config.sampling.num_inference_steps
+    return 8 * (steps_per_sample or math.ceil(_choose_timestep_fraction(config) * num_steps))
 
 
 # -- all algorithms. `ppo`, and `sft` without example images, change none of these ------------------------------------
@@ -70,12 +72,13 @@ DEFAULTS: Recipe = {
 # -- losses that noise good and bad images, and learn from their difference -------------------------------------------
 
 CONTRASTIVE: Recipe = {
-    "training.schedule": "inverse-sqrt",  # with steps of a constant size, the noise of the gradient outweighs the gain
-    "training.ema_decay": 0.95,
-    "training.target_drift": _scale_target_drift,
+    "adapter.targets": "all",  # a UNet learns layout with its convolutions
+    "training.schedule": "agreement",
+    "training.ema_decay": 0.8,
+    "training.target_drift": _choose_target_drift,
     "training.caption_dropout": 0.0,  # guidance subtracts the unconditional prediction, so it must not learn winners
     # Images differ most in what is decided at high noise levels. A distilled model knows only its own timesteps.
-    "training.timesteps": lambda config: "sampler" if config.sampling.is_distilled else "highest-noise",
+    "training.timesteps": lambda config: "sampler" if config.sampling.is_distilled else "balanced",
     "sampling.rollout_steps": _limit_rollout_steps,  # the blur of few steps is in good and bad images, and cancels
 }
 
@@ -117,7 +120,6 @@ DPO_IMAGES: Recipe = {
 }
 DPO_OFFLINE_IMAGES = DPO_IMAGES | {  # a round takes all pairs, and generates none
     "training.epochs": 2,
-    "training.target_drift": _choose_full_target_drift,
     "sampling.rollout_steps": None,
 }
 
@@ -130,9 +132,11 @@ FORWARD_PROCESS = CONTRASTIVE | {"training.ema_decay": 0.9}
 POLICY_GRADIENT_AS_PUBLISHED: Recipe = {"algorithm.options.clip": None}  # texts, and `form: score`
 POLICY_GRADIENT_IMAGES: Recipe = {
     "algorithm.options.clip": 1e-2,  # within the papers' range, a round does not reach the target drift
+    "algorithm.options.timestep_fraction": _choose_timestep_fraction,
+    "sampling.rollout_steps": _limit_rollout_steps,
     "training.batch_size": _count_steps_of_eight_images,  # the gradient of a single step is mostly noise
     "training.schedule": "inverse-sqrt",
-    "training.target_drift": _choose_full_target_drift,
+    "training.target_drift": _choose_target_drift,
 }
 
 # -- reward-gradient (images only) ------------------------------------------------------------------------------------

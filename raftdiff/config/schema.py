@@ -42,7 +42,9 @@ from .yaml_io import read_yaml
 
 Dtype = Literal["fp32", "bf16", "fp16"]
 AutoDtype = Literal["auto", "fp32", "bf16", "fp16"]
-TimestepDistribution = Literal["auto", "uniform", "high-noise", "highest-noise", "logit-normal", "mode", "sampler"]
+TimestepDistribution = Literal[
+    "auto", "uniform", "high-noise", "highest-noise", "balanced", "logit-normal", "mode", "sampler"
+]
 TrajectorySampler = Literal["sde", "cps"]
 CombineMethod = Literal[
     "sum",
@@ -462,14 +464,14 @@ class TrainingConfig(BaseConfig):
     """The optimizer, its schedule and the training loss (`training`)."""
 
     learning_rate: LearningRate = "auto"
-    """Peak learning rate. With `auto`, the run finds the rate at which each round reaches `target_drift`
+    """Learning rate before `schedule`. With `auto`, the run finds the rate at which a round reaches `target_drift`
     (docs/recipe.md#the-step-size). Prodigy multiplies it with the step size that it estimates, so `auto` is 1 there."""
     target_drift: PositiveFloat | None = None
-    """With `learning_rate: auto`, how far a round moves the model before `schedule` lowers the rate. For images, this
+    """With `learning_rate: auto`, how far a round moves the model before `schedule` scales the rate. For images, this
     is the squared change of the prediction over the base model's squared error. For texts, it is the KL divergence per
     token, in nats. [Some runs](recipe.md#the-step-size) on images have a lower default."""
     text_encoder_learning_rate: Annotated[PositiveFloat | None, IMAGE_ONLY] = None
-    """Peak learning rate for text encoders, with `adapter.text_encoders`; `learning_rate` if absent."""
+    """Learning rate for text encoders, with `adapter.text_encoders`; `learning_rate` if absent."""
     optimizer: Literal["adamw", "adamw8bit", "adafactor", "prodigy"] = "adamw"
     """`adamw`; `adamw8bit`, with 8-bit moments (bitsandbytes); `adafactor`, which has no first moment and almost no
     second one; or `prodigy`, which estimates its step size (prodigyopt)."""
@@ -484,9 +486,11 @@ class TrainingConfig(BaseConfig):
     micro_batch_size: PositiveInt | None = None
     """Samples in one forward pass of one process. If absent, `train`, `resume` and `align` take as many as `plan`
     expects to fit on the GPU; elsewhere it is the whole batch. It is halved if memory runs out."""
-    schedule: Literal["constant", "linear", "cosine", "inverse-sqrt"] | None = None
+    schedule: Literal["constant", "linear", "cosine", "inverse-sqrt", "agreement"] | None = None
     """Learning rate schedule over the whole run, after the warm-up. `inverse-sqrt` divides the rate by the root of the
-    round number, so it does not depend on the length of the run. If absent, the algorithm chooses (docs/recipe.md)."""
+    round number, so it does not depend on the length of the run. `agreement`, for images, raises the rate up to twofold
+    while new pairs still ask for the last change, and otherwise lowers it (docs/recipe.md#the-step-size). If absent,
+    the algorithm chooses."""
     warmup_steps: Annotated[int, Field(ge=0)] = 0
     """Optimizer steps of linear warm-up at the start of the run."""
     weight_decay: NonNegativeFloat = 1e-2
@@ -508,11 +512,12 @@ class TrainingConfig(BaseConfig):
     flow-matching models."""
     timesteps: Annotated[TimestepDistribution, IMAGE_ONLY] = "auto"
     """Distribution of training timesteps. `high-noise` draws noise levels, sigma / (alpha + sigma), in proportion to
-    their value, and `highest-noise` to its cube.
+    their value, and `highest-noise` to its cube. With `balanced`, the optimizer steps take turns in four bands of noise
+    levels, and their gradients are scaled to one norm (docs/recipe.md#layout-and-detail).
     Flow-matching models are usually trained with `logit-normal` or `mode` (arXiv 2403.03206), which alone
     have the shift that sampling has at the image's size. `sampler` uses only the timesteps that sampling visits, each
     equally often; for a model distilled to a few steps, the plain loss at other timesteps would undo the distillation.
-    In the recipe for images (docs/recipe.md), `auto` is `sampler` for a distilled model, and `highest-noise` for
+    In the recipe for images (docs/recipe.md), `auto` is `sampler` for a distilled model, and `balanced` for
     others. Elsewhere it is `uniform`, or `sampler` if the pipeline marks its model as distilled. The pipelines of
     FLUX.1 schnell and Z-Image-Turbo do not (docs/models.md)."""
     ema_decay: UnitInterval | None = None
@@ -525,6 +530,11 @@ class TrainingConfig(BaseConfig):
     def follows_drift(self) -> bool:
         """Whether the run sets its learning rate by the drift of its rounds."""
         return self.learning_rate == "auto" and self.optimizer != "prodigy"
+
+    @property
+    def follows_agreement(self) -> bool:
+        """Whether the run scales its steps by the agreement of each round's pairs with the last change."""
+        return self.schedule == "agreement"
 
     @property
     def max_batch_size(self) -> int:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from statistics import fmean
 
 import numpy as np
 import torch
@@ -16,6 +17,8 @@ import torch.nn.functional as F
 
 from raftdiff.config.schema import CombineMethod
 from raftdiff.core.types import Evaluation, Group, Moments, Sample, ScoredSample
+
+from .selection import rank_group
 
 STD_FLOOR = 1e-4  # keeps a reward that hardly varies from counting as much as the others
 MAX_LINEAR_SCORE = 5.0  # stds from the base model's mean; beyond it, an evaluation counts a score logarithmically
@@ -165,6 +168,47 @@ def standardize(value_N: torch.Tensor, reference: Moments | None = None) -> torc
     return (value_N.double() - moments.mean) / max(moments.deviation, STD_FLOOR)
 
 
+def standardize_within_prompts(
+    values: Mapping[str, torch.Tensor], prompt_ids: Sequence[str]
+) -> dict[str, torch.Tensor]:
+    """Standardize rewards over a round, and scale their deviations from each prompt's mean to one common spread.
+
+    A reward that varies mostly between prompts would otherwise have no say in which sample of a prompt wins. The common
+    spread is the mean of the rewards' own, and the means of the prompts are not scaled, so methods that compare across
+    prompts keep their unit.
+
+    Args:
+        values: the scores [N] of each reward, by name. NaN marks a missing one.
+        prompt_ids: the prompt of each of the N samples.
+
+    Returns:
+        The standardized scores by name, float64 [N].
+    """
+    prompt_N = torch.from_numpy(np.unique(prompt_ids, return_inverse=True)[1])
+    standardized = {name: standardize(value_N) for name, value_N in values.items()}
+    varying = [name for name, value_N in values.items() if _compute_pooled_std(value_N.double(), prompt_N) > STD_FLOOR]
+    spreads = {name: _compute_pooled_std(standardized[name], prompt_N) for name in varying}
+    for name, spread in spreads.items():
+        factor = fmean(spreads.values()) / spread
+        standardized[name] += (factor - 1) * _subtract_prompt_means(standardized[name], prompt_N)
+    return standardized
+
+
+def _subtract_prompt_means(value_N: torch.Tensor, prompt_N: torch.Tensor) -> torch.Tensor:
+    sum_P = prompt_N.bincount(value_N.nan_to_num())
+    count_P = prompt_N.bincount((~value_N.isnan()).double())
+    return value_N - (sum_P / count_P)[prompt_N]
+
+
+def _compute_pooled_std(value_N: torch.Tensor, prompt_N: torch.Tensor) -> float:
+    """Return the std within prompts, without missing scores and outliers. It is 0 if there is no score."""
+    present = value_N[~value_N.isnan()]
+    if not len(present):
+        return 0.0
+    is_usual_N = torch.isin(value_N, _drop_outliers(present))
+    return float(_subtract_prompt_means(value_N[is_usual_N], prompt_N[is_usual_N]).square().mean().sqrt())
+
+
 @dataclass(frozen=True, kw_only=True)
 class RewardCombination:
     """Settings for combining the raw scores of several rewards into the one that selection ranks by.
@@ -188,8 +232,9 @@ def combine_rewards(
     """Combine the raw scores of a round into the reward that selection ranks by.
 
     `sum` is the weighted sum of the raw scores. `standardized` first standardizes each reward by its mean and std over
-    the round, so that a reward on a scale of 100 does not outweigh one on a scale of 1. The other methods standardize
-    by the mean and std over all rounds so far, then apply their scalarizer.
+    the round, so that a reward on a scale of 100 does not outweigh one on a scale of 1, and then gives all the same
+    spread within prompts, where selection takes place. The other methods standardize by the mean and std over all
+    rounds so far, then apply their scalarizer.
 
     Args:
         samples: the N samples of the round.
@@ -200,8 +245,13 @@ def combine_rewards(
     Returns:
         The scored samples, in order. The reward of a sample is None if it lacks a score with a nonzero weight.
     """
-    references = {} if combination.method == "standardized" else combination.moments
-    objectives = compute_objectives(values, combination.weights, combination.method, references)
+    if combination.method == "standardized":
+        weights = {name: weight for name, weight in combination.weights.items() if weight}
+        prompt_ids = [sample.prompt.id for sample in samples]
+        standardized = standardize_within_prompts({name: values[name] for name in weights}, prompt_ids)
+        objectives = {name: weight * standardized[name] for name, weight in weights.items()}
+    else:
+        objectives = compute_objectives(values, combination.weights, combination.method, combination.moments)
     reward_N = scalarize_applicable(objectives, combination.method, inapplicable or {})
     scored_samples = []
     for index, sample in enumerate(samples):
@@ -363,10 +413,10 @@ def update_moments(running: Mapping[str, Moments], values: Mapping[str, torch.Te
 
 
 @dataclass(frozen=True, kw_only=True)
-class ObjectiveAgreement:
+class ObjectiveComparison:
     """Statistics of how well the objectives of a round agree with each other.
 
-    ObjectiveAgreement(names=("clip", "aesthetic"), correlation=((1.0, 0.2), (0.2, 1.0)), disagreement=0.4, ...)
+    ObjectiveComparison(names=("clip", "aesthetic"), correlation=((1.0, 0.2), (0.2, 1.0)), disagreement=0.4, ...)
     """
 
     names: tuple[str, ...]
@@ -374,6 +424,9 @@ class ObjectiveAgreement:
     """Pearson correlations over the samples that have all objectives. NaN for an objective that does not vary."""
     disagreement: float
     """Fraction of prompts on which the objectives disagree about the best sample."""
+    say: Mapping[str, float]
+    """For each objective, the lead of the prompts' winners over their means, as a fraction of the lead that it would
+    get alone: 1 if it picks every winner, and about 0 if it has no influence. NaN if it varies in no prompt."""
 
     @property
     def rows(self) -> list[tuple[str, tuple[float, ...]]]:
@@ -381,7 +434,7 @@ class ObjectiveAgreement:
         return list(zip(self.names, self.correlation, strict=True))
 
 
-def compare_objectives(groups: Sequence[Group]) -> ObjectiveAgreement | None:
+def compare_objectives(groups: Sequence[Group]) -> ObjectiveComparison | None:
     """Measure how well the objectives of a round agree.
 
     Args:
@@ -406,11 +459,23 @@ def compare_objectives(groups: Sequence[Group]) -> ObjectiveAgreement | None:
         correlation_RR = np.corrcoef(np.array(rows), rowvar=False)
 
     num_disagreements = sum(not _has_common_best(group.scored) for group in scored_groups)
-    return ObjectiveAgreement(
+    return ObjectiveComparison(
         names=names,
         correlation=tuple(tuple(row) for row in correlation_RR.tolist()),
         disagreement=num_disagreements / len(scored_groups),
+        say={name: _compute_say(scored_groups, name) for name in names},
     )
+
+
+def _compute_say(groups: Sequence[Group], name: str) -> float:
+    lead = 0.0
+    possible_lead = 0.0
+    for group in groups:
+        values = [scored.objectives[name] for scored in rank_group(group) if name in scored.objectives]
+        if len(set(values)) > 1:
+            lead += values[0] - fmean(values)
+            possible_lead += max(values) - fmean(values)
+    return lead / possible_lead if possible_lead else math.nan
 
 
 def _has_common_best(samples: Sequence[ScoredSample]) -> bool:

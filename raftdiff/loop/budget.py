@@ -15,8 +15,6 @@ NUM_NOISE_DRAWS = 8  # of noise and timesteps for each held-out image, the same 
 NUM_PROBE_SAMPLES = {"image": 4, "text": 16}  # on which the drift is measured
 MIN_ROUND_STEPS = 16  # fewer and larger steps reach the same drift, but gain less (benchmarks/log.md)
 MIN_STEPS_ON_IMAGE_PAIRS = 4  # their rounds are small, and each batch should still fill several GPUs
-NUM_SEARCH_STEPS = 4  # the drift is also measured within rounds, until finished ones have taken this many
-NUM_SETTLING_STEPS = 16  # the learning rate has settled once they have taken this many
 SAMPLES_PER_BLOCK = 256  # see `count_block_rounds`
 MIN_EMPTY_ROUNDS = 2  # in a row that select nothing, before the run stops
 HELD_OUT_LOSS = "held_out_loss"  # among the training metrics of a round, if supervised training holds out examples
@@ -114,22 +112,6 @@ def compute_round_size(config: TrainingConfig, num_examples: int, min_steps: int
         num_steps = max(math.ceil(num_rows / batch_size), min(num_rows, min_steps))
         batch_size = Fraction(num_rows, num_steps)
     return RoundSize(math.ceil(num_rows / batch_size), num_rows, batch_size)
-
-
-def list_measured_steps(num_steps: int, earlier_steps: float) -> list[int]:
-    """List the steps of a round after which its drift is measured: the last, and 1, 2, 4, ... in the first rounds."""
-    if earlier_steps >= NUM_SEARCH_STEPS:
-        return [num_steps]
-    powers_of_two = [2**exponent for exponent in range((num_steps - 1).bit_length())]
-    return [*powers_of_two, num_steps]
-
-
-def rescales_rounds(algorithm: Algorithm) -> bool:
-    """Return whether a round's change of the weights is scaled to the target drift afterwards, and measured again.
-
-    A loss with a baseline gives a direction. Others have a minimum, which a longer change would overshoot.
-    """
-    return algorithm.baseline
 
 
 def configure_full_size(config: RunConfig) -> RunConfig:

@@ -1,4 +1,4 @@
-"""Measure how far a round has moved a model, and find the learning rate that moves it by a given amount.
+"""Measure how far a round has moved a model.
 
 For an image model, the drift is the squared change of the guided prediction since the start of the round, divided by
 the base model's squared error at the same input. For a language model, it is the KL divergence per token since the
@@ -24,23 +24,12 @@ from raftdiff.core.policy import FP32_ROUNDING, ImagePolicy, TextPolicy
 from raftdiff.core.types import Sample, TrainingNoise
 from raftdiff.functional.losses import kl_estimate, mean_square
 from raftdiff.runtime.batches import AdaptiveBatcher, group_indices
-from raftdiff.runtime.optimizer import INITIAL_LEARNING_RATE
 from raftdiff.storage.sample_shards import read_tensors
-
-from .budget import NUM_SEARCH_STEPS, NUM_SETTLING_STEPS, list_measured_steps
 
 JITTER = 0.05  # the standard deviation of the difference between the two noises of an image
 EMBEDDING_JITTER = 0.02  # relative; a few rounding steps of bf16
 NUM_LIKELY_TOKENS = 1024  # whose probabilities are kept at each position; all others count as one token
 MIN_LOG_PROB = -50.0  # for tokens that a model excludes
-MAX_LEARNING_RATE = 3e-2
-MAX_GROWTH = 10  # of the learning rate at one measurement
-MIN_SMOOTHING = 0.3  # the least weight of the last round in the logarithm of the learning rate
-MAX_UPDATE_SCALE = 2.0  # a round's change of the weights is extended by at most this factor
-MAX_OVERSHOOT = 4  # of the drift over its target; more is not noise, and is corrected at once
-# Of the learning rate in all rounds after it has settled. As a language model becomes sure of its tokens, its drift
-# falls even while the rate rises, until one round breaks it (benchmarks/log.md).
-MAX_SETTLED_GROWTH = {"image": 2.0, "text": 1.0}
 
 
 class DriftProbe(Protocol):
@@ -62,15 +51,18 @@ class ImageDriftProbe(DriftProbe):
         policy: the policy, with the weights to compare with.
         samples: N valid samples with latents. Their timesteps are spread evenly over the distribution of training.
         batcher: splits the samples into forward passes.
+        max_quantile: the part of that distribution to cover, from its lowest noise level.
     """
 
     @torch.no_grad()
-    def __init__(self, policy: ImagePolicy, samples: Sequence[Sample], batcher: AdaptiveBatcher):
+    def __init__(
+        self, policy: ImagePolicy, samples: Sequence[Sample], batcher: AdaptiveBatcher, max_quantile: float = 1.0
+    ):
         self._policy = policy
         self._batcher = batcher
         self._batches: list[_ProbeBatch] = []
         generator = torch.Generator().manual_seed(0)
-        quantile_N = (torch.arange(len(samples)) + 0.5) / len(samples)
+        quantile_N = max_quantile * (torch.arange(len(samples)) + 0.5) / len(samples)
         for indices in group_indices([sample.size for sample in samples]):
             batch = read_tensors([samples[index] for index in indices])
             eps = torch.stack(list(policy.draw_noise(batch, generator).eps))
@@ -193,85 +185,3 @@ def _merge_unlikely_tokens(log_prob_TV: torch.Tensor, token_TK: torch.Tensor) ->
     token_TK = token_TK.to(log_prob_TV.device)
     others_T1 = log_prob_TV.scatter(1, token_TK, -math.inf).logsumexp(1, keepdim=True)
     return torch.cat([log_prob_TV.gather(1, token_TK), others_T1], 1).clamp(min=MIN_LOG_PROB).cpu()
-
-
-@dataclass
-class DriftController:
-    """A learning rate that follows a target for the drift of each round. It carries over from round to round.
-
-    The first round searches for the rate, and so do further ones if it is very short. After that, the rate is corrected
-    only at the end of a round, and only in part, because rounds at the same rate differ by chance. Once it has settled,
-    it stays within a bound, because vanishing gradients put the target out of reach.
-    """
-
-    max_settled_growth: float
-    learning_rate: float = INITIAL_LEARNING_RATE
-    """Before the schedule and the algorithm scale it."""
-    max_learning_rate: float = MAX_LEARNING_RATE
-    rate_sum: float = 0.0
-    """The sum of the learning rates of the round's steps so far."""
-    drift: float = 0.0
-    """The last measurement."""
-    earlier_steps: float = 0
-    """The number of steps in all finished rounds."""
-    last_round_steps: float = math.inf
-
-    def start_round(self, num_steps: int) -> None:
-        """Start a round of at least one step. If it is longer than the last, its steps are smaller, and vice versa."""
-        self.rate_sum = 0.0
-        if self.earlier_steps:
-            self.learning_rate = min(self.learning_rate * self.last_round_steps / num_steps, self.max_learning_rate)
-
-    def step(self, step: int, num_steps: int, rate: float, target: float, measure_drift: Callable[[], float]) -> None:
-        """Count a step. If a measurement of the drift is due, correct the rate. One that fails changes nothing.
-
-        Args:
-            step: the number of steps that the round has taken, from 1.
-            num_steps: the number of steps in the round.
-            rate: the learning rate that this step took.
-            target: the drift of a whole round at `learning_rate`.
-            measure_drift: returns the drift since the start of the round.
-        """
-        self.rate_sum += rate
-        if step not in list_measured_steps(num_steps, self.earlier_steps):
-            return
-        self.drift = measure_drift()
-        if math.isfinite(self.drift):
-            # The root of the drift grows about in proportion to the sum of the rates.
-            needed_sum = self.rate_sum * math.sqrt(target / self.drift) if self.drift else math.inf
-            new_rate = min(needed_sum / num_steps, MAX_GROWTH * self.learning_rate)
-            if step < num_steps:  # the remaining steps make up for the small ones that the search began with
-                spent_sum = self.rate_sum * self.learning_rate / rate
-                remaining_rate = (needed_sum - spent_sum) / (num_steps - step)
-                new_rate = min(max(new_rate, remaining_rate), MAX_GROWTH * self.learning_rate)
-            elif self.earlier_steps >= NUM_SEARCH_STEPS:
-                new_rate = self._smooth(new_rate, num_steps)
-            self.learning_rate = min(new_rate, self.max_learning_rate)
-        if step == num_steps:
-            self._end_round(num_steps)
-
-    def _smooth(self, ideal_rate: float, num_steps: int) -> float:
-        """Return a running geometric mean of the rates with which the rounds would have reached their target."""
-        ratio = ideal_rate / self.learning_rate
-        if ratio**2 < 1 / MAX_OVERSHOOT:
-            return ideal_rate
-        weight = max(MIN_SMOOTHING, num_steps / (self.earlier_steps + num_steps))
-        return self.learning_rate * ratio**weight
-
-    def _end_round(self, num_steps: int) -> None:
-        was_settling = self.earlier_steps < NUM_SETTLING_STEPS
-        self.earlier_steps += num_steps
-        self.last_round_steps = num_steps
-        if was_settling and self.earlier_steps >= NUM_SETTLING_STEPS:
-            self.max_learning_rate = min(self.max_settled_growth * self.learning_rate, MAX_LEARNING_RATE)
-
-
-def compute_update_scale(drift: float, target: float) -> float:
-    """Return the factor on a round's change of the weights that turns its drift into the target, or 1 without a drift.
-
-    Rounds at the same learning rate differ severalfold in their drift, so no rate can hold the target alone. TRPO
-    (arXiv 1502.05477) also scales each update after measuring it.
-    """
-    if not 0 < drift < math.inf:
-        return 1.0
-    return min(math.sqrt(target / drift), MAX_UPDATE_SCALE)

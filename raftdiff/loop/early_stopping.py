@@ -24,9 +24,9 @@ from raftdiff.storage.checkpoints import CheckpointManager
 from .budget import count_block_rounds, get_stop_reason
 from .checkpointing import restore_trainer
 from .run import Run, Session
+from .step_size import SETBACK_FACTOR
 
 MAX_SETBACKS = 2  # times that a run goes back, before it stops
-SETBACK_FACTOR = 0.5  # of the step size, each time
 MIN_COUNT_TO_ACT = 12  # evaluation prompts; fewer are too little evidence to give up training for
 NO_SIGNAL_PATIENCE = 3  # evaluations
 

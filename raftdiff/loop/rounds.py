@@ -80,7 +80,7 @@ def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int
             samples = sampling.sample_round(session, phase, prompts)
         groups, moments = scoring.score_round(session, phase, samples, reports)
         examples = selection.select(session, round, phase, prompts, groups, reports)
-        metrics = train_stage.train_round(session, round, phase, examples, reports, first_step=first_step)
+        metrics = train_stage.train_round(session, round, phase, groups, examples, reports, first_step=first_step)
         report = publishing.summarize_round(session, round, phase, groups, moments, examples, metrics)
         report = evaluation.evaluate_if_due(session, report, reports)
         publishing.publish_round(session, report, reports)

@@ -6,25 +6,29 @@ import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import cast
 
 from raftdiff.core.policy import ImagePolicy, TextPolicy
-from raftdiff.core.types import Example, Phase, RoundReport
+from raftdiff.core.types import Example, Group, Phase, RoundReport
 from raftdiff.functional.objectives import compute_base_moments
 from raftdiff.reward_models.scoring import compute_differentiable_reward
 from raftdiff.runtime.distributed import any_process
 
 from . import sampling, time_limit
+from .agreement import choose_pairs, measure_agreement
 from .budget import HELD_OUT_LOSS, NUM_PROBE_SAMPLES, count_rounds_per_checkpoint
 from .checkpointing import save_checkpoint
 from .drift import DriftProbe, ImageDriftProbe, TextDriftProbe
 from .held_out_loss import compute_held_out_loss
 from .run import LoggingDisplay, Session
+from .trainer import NUM_NOISE_BANDS
 
 
 def train_round(
     session: Session,
     round: int,
     phase: Phase,
+    groups: Sequence[Group],
     examples: Sequence[Example],
     reports: Sequence[RoundReport],
     *,
@@ -36,6 +40,7 @@ def train_round(
         session: the run in progress.
         round: the round number.
         phase: the round's position in the schedule of the algorithm.
+        groups: the scored samples by prompt.
         examples: the examples to train on.
         reports: the reports of the base model and of the earlier rounds.
         first_step: the optimizer step to resume from.
@@ -69,6 +74,7 @@ def train_round(
         base_moments = compute_base_moments(reports[0].evaluations[0], session.reward_weights)
         reward = partial(compute_differentiable_reward, run.rewards, run.config.combine, base_moments)
         reward = partial(reward, cap=run.algorithm.reward_cap)
+    new_pairs = [] if phase.improve else choose_pairs(groups)
     num_steps = trainer.compute_round_size(len(examples)).num_steps
     with session.stage(round, "train", num_steps - first_step), session.stop.deferred():
         metrics = trainer.train(
@@ -80,6 +86,7 @@ def train_round(
             should_end=partial(time_limit.pause_training_if_late, session, round, reports),
             reward=reward,
             make_probe=partial(_make_drift_probe, session),
+            measure_agreement=partial(measure_agreement, cast(ImagePolicy, run.policy), new_pairs, run.batcher),
         )
     if run.held_out_data and not run.algorithm.pairs:
         metrics[HELD_OUT_LOSS] = compute_held_out_loss(session, round)
@@ -101,4 +108,6 @@ def _make_drift_probe(session: Session) -> DriftProbe:
     if isinstance(policy, TextPolicy):
         return TextDriftProbe(policy, chosen)
     assert isinstance(policy, ImagePolicy)
-    return ImageDriftProbe(policy, chosen, session.run.batcher)
+    # In the highest band, a model that predicts noise has almost no error, so that sample alone would set the drift.
+    max_quantile = 1 - 1 / NUM_NOISE_BANDS if run.config.training.timesteps == "balanced" else 1.0
+    return ImageDriftProbe(policy, chosen, run.batcher, max_quantile)

@@ -11,7 +11,7 @@ import hashlib
 import math
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import lru_cache, partial
 
 import torch
@@ -19,7 +19,6 @@ from accelerate import Accelerator
 from torch.distributed.tensor import DTensor
 from torch.optim.swa_utils import get_ema_multi_avg_fn
 
-from raftdiff.config.recipes import DEFAULTS, TARGET_DRIFTS
 from raftdiff.config.schema import TrainingConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError, TrainingError, WeightsError
@@ -34,19 +33,17 @@ from raftdiff.runtime.distributed import (
     any_process,
 )
 from raftdiff.runtime.memory import to_device
-from raftdiff.runtime.optimizer import (
-    build_optimizer,
-    get_initial_learning_rate,
-    get_optimizer_tensors,
-    load_optimizer_tensors,
-)
+from raftdiff.runtime.optimizer import build_optimizer, get_optimizer_tensors, load_optimizer_tensors
 from raftdiff.runtime.sharding import gather_to_cpu, should_shard, swap_parameters
 from raftdiff.storage.sample_shards import read_examples
 
-from .budget import RoundSize, compute_round_size, get_min_steps, rescales_rounds
-from .drift import MAX_SETTLED_GROWTH, DriftController, DriftProbe, compute_update_scale
+from .budget import RoundSize, compute_round_size, get_min_steps
+from .drift import DriftProbe
+from .step_size import StepSize, TrainingRound, compute_update_scale, rescales_rounds
 
 ImageRewardFn = Callable[[torch.Tensor, Sequence[str]], torch.Tensor]
+AgreementFn = Callable[[Callable[[], AbstractContextManager[None]], torch.Generator], float]
+NUM_NOISE_BANDS = 4  # of `training.timesteps: balanced`
 MAX_CONSECUTIVE_SKIPS = 3  # the run stops after this many steps in a row without a finite loss and gradient
 NUM_ROUNDING_EXAMPLES = 32  # passed to `Algorithm.measure_rounding`
 
@@ -63,7 +60,7 @@ class Trainer:
         accelerator: connects the processes.
 
     Raises:
-        ConfigError: the learning rate is `auto`, and the drift of this policy cannot be measured.
+        ConfigError: the settings follow the drift or the agreement, which cannot be measured for this policy.
     """
 
     def __init__(
@@ -81,11 +78,14 @@ class Trainer:
                 f"training.learning_rate: auto needs an ImagePolicy or a TextPolicy, and {type(policy).__name__} is "
                 "neither; set a number"
             )
+        if config.follows_agreement and not isinstance(policy, ImagePolicy):
+            raise ConfigError(
+                f"training.schedule: agreement needs an ImagePolicy, which {type(policy).__name__} is not; set another"
+            )
         self.policy = policy
         self.algorithm = algorithm
         self.config = config
         self.seed = seed
-        self.rounds = rounds
         self.accelerator = accelerator
 
         self.parameters = policy.parameters()
@@ -98,8 +98,9 @@ class Trainer:
         has_fp16_weights = any(weight.dtype == torch.float16 for weight in weights)
         self.scaler = torch.amp.GradScaler(self.device.type, enabled=config.precision == "fp16" or has_fp16_weights)
         self.ema = self._copy_parameters() if config.ema_decay else None
-        self.controller = DriftController(MAX_SETTLED_GROWTH[policy.modality]) if config.follows_drift else None
+        self.step_size = StepSize(config, policy.modality, rounds)
         self._old: list[torch.Tensor] | None = None  # the weights from the start of the round, while it trains
+        self._previous: list[torch.Tensor] | None = None  # the same afterwards, for the next agreement
         self._probe: DriftProbe | None = None  # between rounds, if its last measurement is of the current weights
         self.micro_batch_size = config.micro_batch_size or config.max_batch_size
         self.steps_done = 0
@@ -131,6 +132,7 @@ class Trainer:
         should_end: Callable[[int], bool] = lambda step: False,
         reward: ImageRewardFn | None = None,
         make_probe: Callable[[], DriftProbe] | None = None,
+        measure_agreement: AgreementFn = lambda use_previous_policy, generator: math.nan,
     ) -> dict[str, float]:
         """Take the optimizer steps of one round. All processes must call this with the same examples.
 
@@ -142,12 +144,13 @@ class Trainer:
             after_step: called with the number of steps taken and the metrics of the last one.
             should_end: called with the number of steps taken, except after the last. True ends the round there.
             reward: passed to the loss as `Batch.reward`.
-            make_probe: builds the probe of the drift. Required if the trainer has a `controller`.
+            make_probe: builds the probe of the drift. Required with `learning_rate: auto`.
+            measure_agreement: the function of agreement.py, bound to the new pairs of the round.
 
         Returns:
             The mean of each metric over the whole round, including the steps before `first_step`, and the counts
-            `steps` and `skipped_steps`. A step is skipped if its loss or gradient is not finite. With a `controller`,
-            also the `drift` of the round.
+            `steps` and `skipped_steps`. A step is skipped if its loss or gradient is not finite. If the round has
+            steps, also the metrics of `StepSize.summarize`.
 
         Raises:
             TrainingError: `MAX_CONSECUTIVE_SKIPS` steps in a row were skipped.
@@ -155,6 +158,7 @@ class Trainer:
         """
         size = self.compute_round_size(len(examples))
         num_steps = size.num_steps
+        this_round = TrainingRound(number=round, num_examples=len(examples), num_steps=num_steps, lr_scale=lr_scale)
         self._reward = reward
         # Two epochs are cached, because a batch can reach into the next one.
         epoch_order = lru_cache(maxsize=2)(partial(self._shuffle, examples, round))
@@ -162,17 +166,17 @@ class Trainer:
             self._measure_rounding([examples[index] for index in epoch_order(0)[:NUM_ROUNDING_EXAMPLES]])
         self.policy.cache_reference(self._iter_reference_batches(examples, size.num_rows))
         if first_step == 0:
-            self._start_round(num_steps)
+            self._start_round(this_round, measure_agreement)
         elif self._keeps_old_weights and self._old is None:  # the learning rate has changed to `auto` in this round
             self._old = self._copy_parameters()
-        controller = self.controller if num_steps else None
+        controller = self.step_size.controller if num_steps else None
         if controller is not None:
             assert make_probe is not None
             probe = self._start_probe(make_probe)
 
         consecutive_skips = 0
         for step in range(first_step, num_steps):
-            self._set_learning_rate(lr_scale * self._get_schedule_factor(round, step / num_steps))
+            self._set_learning_rates(self.step_size.get_learning_rates(this_round, step, self.steps_done))
             indices = _get_batch_indices(epoch_order, len(examples), size, step)
             with self._seed_dropout(round, step):
                 metrics = self._step([examples[index] for index in indices], round, step)
@@ -189,8 +193,7 @@ class Trainer:
                     f"set {smaller_steps}, or train in bf16 or fp32. The last checkpoint is intact"
                 )
             if controller is not None:
-                round_factor = lr_scale * self._get_schedule_factor(round, 0.5)
-                self._follow_drift(controller, probe, step + 1, num_steps, round_factor)
+                self._follow_drift(this_round, step + 1, probe)
                 metrics["drift"] = controller.drift
             after_step(step + 1, metrics)
             if step + 1 < num_steps and should_end(step + 1):
@@ -198,23 +201,34 @@ class Trainer:
         else:
             if controller is not None and first_step < num_steps:  # otherwise it has not measured these weights
                 self._probe = probe
-        self._old = None
-
-        counts = {name: self._round_totals[name] for name in ("steps", "skipped_steps")}
-        means = {name: total / counts["steps"] for name, total in self._round_totals.items() if name not in counts}
-        if controller is not None:
-            means["drift"] = controller.drift
-        return means | counts
+        return self._end_round(this_round)
 
     @property
     def _keeps_old_weights(self) -> bool:
-        return self.algorithm.baseline or self.algorithm.needs_log_ratio or self.controller is not None
+        measures_change = self.config.follows_drift or self.config.follows_agreement
+        return self.algorithm.baseline or self.algorithm.needs_log_ratio or measures_change
 
-    def _start_round(self, num_steps: int) -> None:
+    def _start_round(self, round: TrainingRound, measure_agreement: AgreementFn) -> None:
         self._round_totals = {"steps": 0.0, "skipped_steps": 0.0}
+        if self._previous is not None and round.num_steps:
+            use_previous_policy = partial(swap_parameters, self.parameters, self._previous)
+            agreement = measure_agreement(use_previous_policy, _make_generator(self.seed, round.number, 0, "agreement"))
+            # Averaged, like the drift, so that all processes have the same rate despite rounding.
+            self.step_size.record_agreement(all_reduce_mean(self.accelerator, agreement))
+            self._previous = None
         self._old = self._copy_parameters() if self._keeps_old_weights else None
-        if self.controller is not None and num_steps:
-            self.controller.start_round(num_steps)
+
+    def _end_round(self, round: TrainingRound) -> dict[str, float]:
+        """Release the weights from the start of the round, and return its metrics."""
+        if self.config.follows_agreement and round.num_steps:
+            assert self._old is not None
+            self._previous = _offload(self._old)
+        self._old = None
+        counts = {name: self._round_totals[name] for name in ("steps", "skipped_steps")}
+        means = {name: total / counts["steps"] for name, total in self._round_totals.items() if name not in counts}
+        if round.num_steps:
+            means |= self.step_size.summarize(round)
+        return means | counts
 
     def _start_probe(self, make_probe: Callable[[], DriftProbe]) -> DriftProbe:
         """Return a probe that compares with the start of the round, which is that of the last round if possible."""
@@ -226,21 +240,18 @@ class Trainer:
         probe.restart()
         return probe
 
-    @property
-    def _target_drift(self) -> float:
-        return self.config.target_drift or TARGET_DRIFTS[self.policy.modality]
+    def _follow_drift(self, round: TrainingRound, step: int, probe: DriftProbe) -> None:
+        """Pass a finished step to the controller. After the last, scale the round to its target if the loss allows."""
+        controller = self.step_size.controller
+        assert controller is not None
 
-    def _follow_drift(
-        self, controller: DriftController, probe: DriftProbe, step: int, num_steps: int, round_factor: float
-    ) -> None:
-        """Update the controller after a step. `round_factor` is the schedule's factor on its rate in this round."""
-
-        def measure_drift() -> float:  # averaged, so that all processes have the same rate despite rounding
+        def measure_drift() -> float:
             return all_reduce_mean(self.accelerator, probe.measure())
 
-        controller.step(step, num_steps, self.optimizer.param_groups[0]["lr"], self._target_drift, measure_drift)
-        if step == num_steps and rescales_rounds(self.algorithm):
-            self._rescale_round(compute_update_scale(controller.drift, round_factor**2 * self._target_drift), num_steps)
+        self.step_size.record_step(round, step, self.optimizer.param_groups[0]["lr"], measure_drift)
+        if step == round.num_steps and rescales_rounds(self.algorithm):
+            target = self.step_size.get_target_drift(round, self.steps_done)
+            self._rescale_round(compute_update_scale(controller.drift, target), round.num_steps)
             controller.drift = measure_drift()
 
     @torch.no_grad()
@@ -295,24 +306,7 @@ class Trainer:
             grouped_order += [order[position] for position in positions]
         return grouped_order
 
-    def _get_schedule_factor(self, round: int, progress_in_round: float) -> float:
-        config = self.config
-        progress = (round - 1 + progress_in_round) / self.rounds
-        schedule_factors = {
-            "constant": 1.0,
-            "linear": 1 - progress,
-            "cosine": 0.5 * (1 + math.cos(math.pi * progress)),
-            "inverse-sqrt": 1 / math.sqrt(round),
-        }
-        warmup_factor = min(1.0, (self.steps_done + 1) / (config.warmup_steps + 1))
-        return schedule_factors[config.schedule or DEFAULTS["training.schedule"]] * warmup_factor
-
-    def _set_learning_rate(self, factor: float) -> None:
-        if self.controller is not None:
-            rates = [factor * self.controller.learning_rate] * 2
-        else:
-            peak_rate = get_initial_learning_rate(self.config)
-            rates = [factor * peak_rate, factor * (self.config.text_encoder_learning_rate or peak_rate)]
+    def _set_learning_rates(self, rates: Sequence[float]) -> None:
         for group, rate in zip(self.optimizer.param_groups, rates, strict=False):
             group["lr"] = rate
 
@@ -351,6 +345,9 @@ class Trainer:
         # Sorted by size, so that as few micro-batches as possible end early because the size changes.
         rows = sorted(examples, key=lambda example: example.sample.size)
         noise = self.policy.draw_noise([row.sample for row in rows], _make_generator(self.seed, round, step, "draw"))
+        if self.config.timesteps == "balanced":
+            band = self.steps_done % NUM_NOISE_BANDS
+            noise = replace(noise, quantile_B=(band + noise.quantile_B) / NUM_NOISE_BANDS)
         initial_scale = self.scaler.get_scale()  # 1 without fp16
         scale = initial_scale
         metrics = self._compute_gradients(rows, noise, step)
@@ -363,6 +360,8 @@ class Trainer:
             metrics = self._compute_gradients(rows, noise, step)
 
         if _is_finite(metrics):
+            if self.config.timesteps == "balanced":
+                self._normalize_gradients(metrics["gradient_norm"])
             self.scaler.step(self.optimizer)
             self.scaler.update()
             self.steps_done += 1
@@ -400,6 +399,14 @@ class Trainer:
         metrics["gradient_norm"] = gradient_norm
         metrics["learning_rate"] = self.optimizer.param_groups[0]["lr"]
         return metrics
+
+    def _normalize_gradients(self, norm: float) -> None:
+        """Scale gradients that were not clipped up to `max_grad_norm`, so that every band of noise counts the same."""
+        if not 0 < norm < self.config.max_grad_norm:
+            return
+        for parameter in self.parameters:
+            if parameter.grad is not None:
+                parameter.grad.mul_(self.config.max_grad_norm / norm)
 
     def _halve_micro_batch_size(self, num_rows: int) -> None:
         """Halve the micro-batch size, or the number of rows per process if that is smaller."""
@@ -502,23 +509,23 @@ class Trainer:
         """Copy the training state to the CPU, for a checkpoint.
 
         Returns:
-            The tensors by name of `adapter`, `optimizer`, `counters`, `ema` if it is enabled, and within a round `old`
-            if it is kept. If they are sharded, all processes must call this, and only the main process gets them.
+            The tensors by name of `adapter`, `optimizer`, `counters`, `ema` if it is enabled, and if they are kept,
+            `old` within a round or `previous` after it. If they are sharded, all processes must call this, and only the
+            main process gets them.
         """
         counters = {"steps_done": torch.tensor(self.steps_done), "loss_scale": torch.tensor(self.scaler.get_scale())}
         for name, total in self._round_totals.items():
             counters[f"tally.{name}"] = torch.tensor(total, dtype=torch.float64)
         counters[f"rounding.{self.config.precision}"] = torch.tensor(self.rounding, dtype=torch.float64)
-        if self.controller is not None:
-            for name, value in asdict(self.controller).items():
-                counters[f"controller.{name}"] = torch.tensor(value, dtype=torch.float64)
+        for name, value in self.step_size.state().items():
+            counters[f"step_size.{name}"] = torch.tensor(value, dtype=torch.float64)
         optimizer_tensors = get_optimizer_tensors(self.optimizer)
         state = {
             "adapter": self.policy.adapter_state(),
             "optimizer": {name: gather_to_cpu(tensor) for name, tensor in optimizer_tensors.items()},
             "counters": counters,
         }
-        for part, weights in (("ema", self.ema), ("old", self._old)):
+        for part, weights in (("ema", self.ema), ("old", self._old), ("previous", self._previous)):
             if weights is not None:
                 with swap_parameters(self.parameters, weights):
                     state[part] = self.policy.adapter_state()
@@ -543,6 +550,10 @@ class Trainer:
         if "old" in state:
             self.policy.load_adapter(state["old"])
             self._old = self._copy_parameters()
+        self._previous = None
+        if "previous" in state and self.config.follows_agreement:
+            self.policy.load_adapter(state["previous"])
+            self._previous = _offload(self._copy_parameters())
         self.policy.load_adapter(state["adapter"])
         load_optimizer_tensors(self.optimizer, state["optimizer"], self.device)
 
@@ -550,9 +561,7 @@ class Trainer:
         self.steps_done = int(counters["steps_done"])
         self.rounding = float(counters.get(f"rounding.{self.config.precision}", 0.0))  # 0 means to measure it again
         self._round_totals = _read_counters(counters, "tally.")
-        if self.controller is not None:
-            initial = DriftController(self.controller.max_settled_growth)
-            self.controller = replace(initial, **_read_counters(counters, "controller."))
+        self.step_size.load_state(_read_counters(counters, "step_size."))
         if self.scaler.is_enabled():
             scaler_state = self.scaler.state_dict()
             scaler_state["scale"] = float(counters["loss_scale"])
@@ -570,6 +579,11 @@ def _get_batch_indices(
         epoch, position = divmod(row, num_examples)
         indices.append(epoch_order(epoch)[position])
     return indices
+
+
+def _offload(weights: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Move weights to the CPU, unless they are sharded, to leave the GPU's memory to sampling."""
+    return [weight if isinstance(weight, DTensor) else weight.cpu() for weight in weights]
 
 
 def _read_counters(counters: Mapping[str, torch.Tensor], prefix: str) -> dict[str, float]:

@@ -20,6 +20,7 @@ from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.references import MAX_SAMPLES_WITHOUT_TRIGGER, NUM_BASELINE_SAMPLES
 from raftdiff.core.types import Completion, Group, Phase, Prompt, RoundReport, Sample, ScoredSample, Trajectory
 from raftdiff.functional.selection import compute_mix_counts
+from raftdiff.loop.agreement import choose_pairs
 from raftdiff.loop.budget import (
     NUM_PROBE_SAMPLES,
     compute_round_size,
@@ -28,9 +29,8 @@ from raftdiff.loop.budget import (
     ends_block,
     get_min_steps,
     get_stop_reason,
-    list_measured_steps,
-    rescales_rounds,
 )
+from raftdiff.loop.step_size import list_measured_steps, rescales_rounds
 from raftdiff.storage.checkpoints import CheckpointManager
 
 EVALUATION_STAGES = ("evaluate", "full size")
@@ -273,6 +273,8 @@ class Plan:
             work["train"] = self._count_work("train", num_rows * samples_per_example, steps=num_steps)
             if config.training.follows_drift:
                 work["train"] += self._count_drift_probe(num_steps, earlier)
+            if config.training.follows_agreement and number > 1 and "sample" in work:
+                work["train"] += StageWork(passes=2 * len(choose_pairs(self._dummy_groups)))
         if self.held_out_data and not algorithm.pairs:
             work["judge"] = self._count_work("judge", self.held_out_data)
 

@@ -5,8 +5,8 @@ model:
   height: 512 # a quarter of the pixels of its own size, for time and memory
   width: 512
   gradient_checkpointing: true
-rounds: 24 # 3,072 images, as a hard task needs: docs/recipe.md#the-length-of-a-run
-prompts: packaged:train
+rounds: 48 # 3,072 images, as a hard task needs: docs/recipe.md#the-length-of-a-run
+prompts: {source: "packaged:train", per_round: 16}
 rewards: [{name: pickscore}]
 sampling:
   samples_per_prompt: 4
@@ -15,6 +15,6 @@ sampling:
   guidance_scale: 4.0 # model card, diffusers
 evaluation:
   prompts: packaged:held-out
-  every: 6
+  every: 12
   held_out_rewards: [{name: hpsv2.1}]
   full_size: {height: 1024, width: 1024}

@@ -8,7 +8,7 @@ rewards:
 # Many images with few samples each: with few images, the model memorizes them instead of learning instructions.
 sampling: {samples_per_prompt: 2, batch_size: 64, num_inference_steps: 10, guidance_scale: 1.0}
 # Few steps with little guidance are the settings of a distilled model, which this is not.
-training: {target_drift: 0.1, timesteps: highest-noise}
+training: {target_drift: 0.1, timesteps: balanced}
 evaluation:
   every: 2
   seeds_per_prompt: 2

@@ -5,8 +5,8 @@ model:
   height: 512
   width: 512
   scheduler: DPMSolverMultistepScheduler
-rounds: 24 # 3,072 images, as a hard task needs: docs/recipe.md#the-length-of-a-run
-prompts: packaged:train
+rounds: 48 # 3,072 images, as a hard task needs: docs/recipe.md#the-length-of-a-run
+prompts: {source: "packaged:train", per_round: 16}
 rewards: [{name: aesthetic}, {name: clip}]
 sampling:
   samples_per_prompt: 4
@@ -15,5 +15,5 @@ sampling:
   guidance_scale: 7.5 # the pipeline's default
 evaluation:
   prompts: packaged:held-out
-  every: 6
+  every: 12
   held_out_rewards: [{name: hpsv2.1}]

@@ -7,8 +7,8 @@ model:
   width: 1024
   gradient_checkpointing: true
   vae_slicing: true
-rounds: 24 # 3,072 images, as a hard task needs: docs/recipe.md#the-length-of-a-run
-prompts: packaged:train
+rounds: 48 # 3,072 images, as a hard task needs: docs/recipe.md#the-length-of-a-run
+prompts: {source: "packaged:train", per_round: 16}
 rewards: [{name: pickscore}, {name: clip}]
 sampling:
   samples_per_prompt: 4
@@ -17,5 +17,5 @@ sampling:
   guidance_scale: 5.0 # the pipeline's default
 evaluation:
   prompts: packaged:held-out
-  every: 6
+  every: 12
   held_out_rewards: [{name: hpsv2.1}]

@@ -6,7 +6,7 @@ rewards:
   - {name: clip, weight: 1.0, options: {model: shapes}}
 sampling: {batch_size: 64, num_inference_steps: 10, guidance_scale: 1.5}
 # Few steps with little guidance are the settings of a distilled model, which this is not.
-training: {target_drift: 0.1, timesteps: highest-noise}
+training: {target_drift: 0.1, timesteps: balanced}
 evaluation:
   every: 4
   prompts: shapes:single/160/22

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from functools import cache
 from pathlib import Path
 
@@ -33,6 +34,7 @@ def create_environment(folder: Path) -> jinja2.Environment:
     environment.filters["bytes"] = format_bytes
     environment.filters["forest"] = _scale_interval
     environment.filters["correlation"] = lambda value: format_number(value, 2)
+    environment.filters["percent"] = lambda value: MISSING_VALUE if math.isnan(value) else f"{value:.0%}"
     environment.filters["score"] = lambda value: MISSING_VALUE if value is None else format_number(value, 3)
     return environment
 

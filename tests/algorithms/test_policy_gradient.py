@@ -120,6 +120,11 @@ def test_steps_per_sample_are_redrawn_per_sample_round_and_seed():
     assert len(select_rows({"steps_per_sample": 4}, [make_group("a", 0.0, 1.0)])) == 6
 
 
+def test_timestep_fraction_keeps_the_first_steps():
+    rows = select_rows({"timestep_fraction": 0.4}, [make_group("a", 0.0, 1.0)])
+    assert [step for _, step, _ in rows] == [0, 1, 0, 1]
+
+
 def test_last_flow_matching_step_is_opt_in():
     """At SD 3.5's shift of 3 and 10 steps its deviation is .006, where the others have .23 to .74."""
 

@@ -118,7 +118,7 @@ def test_better_half_is_kept_by_default(sampling, keep):
 
 
 @pytest.mark.parametrize("algorithm", ["raft", "rest", "rwr", "dpo", "nft", "ram"])
-@pytest.mark.parametrize(("steps", "timesteps"), [(1, "sampler"), (8, "sampler"), (20, "highest-noise")])
+@pytest.mark.parametrize(("steps", "timesteps"), [(1, "sampler"), (8, "sampler"), (20, "balanced")])
 def test_few_step_model_trains_at_its_own_timesteps(algorithm, steps, timesteps):
     config = resolve(RunConfig(algorithm=algorithm, sampling={"num_inference_steps": steps}))
     assert config.training.timesteps == timesteps

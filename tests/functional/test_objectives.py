@@ -23,6 +23,7 @@ from raftdiff.functional.objectives import (
     soft_max_min,
     update_moments,
 )
+from raftdiff.loop.stored_scores import group_scored_samples
 
 
 def softplus(z: float) -> float:
@@ -185,3 +186,27 @@ def test_outlier_does_not_change_what_other_prompts_select(method, outlier, is_r
 
 def test_rare_successes_are_no_outliers():
     assert compute_moments(torch.tensor([1.0] + [0.0] * 99)).mean == 0.01
+
+
+def combine_by_prompt(values: dict[str, torch.Tensor], **weights: float) -> list[Group]:
+    """Combine scores [P, K] with the default method."""
+    num_prompts, num_samples = next(iter(values.values())).shape
+    samples = [
+        Sample(id=str(i), prompt=Prompt(text=str(i // num_samples)), seed=i) for i in range(num_prompts * num_samples)
+    ]
+    flat = {name: value_PK.flatten() for name, value_PK in values.items()}
+    return group_scored_samples(combine_rewards(samples, flat, RewardCombination(weights=weights)))
+
+
+@pytest.mark.parametrize(("weight", "expected"), [(1.0, [0.707, 0.707]), (3.0, [0.316, 0.949])])
+def test_say_follows_the_weights_even_if_a_reward_varies_mostly_between_prompts(weight, expected):
+    warmth_PK, clip_PK, offset_PK = torch.randn(3, 1000, 4, generator=torch.Generator().manual_seed(0))
+    groups = combine_by_prompt({"warmth": warmth_PK + 10 * offset_PK[:, :1], "clip": clip_PK}, warmth=1.0, clip=weight)
+    assert list(compare_objectives(groups).say.values()) == pytest.approx(expected, abs=0.06)  # weights over their norm
+
+
+def test_reward_that_is_constant_within_prompts_has_no_say_and_scales_no_other():
+    values = {"length": torch.tensor([[1.0, 1.0], [3.0, 3.0]]), "clip": torch.tensor([[0.0, 2.0], [2.0, 0.0]])}
+    groups = combine_by_prompt(values, length=1.0, clip=1.0)
+    assert [scored.reward for group in groups for scored in group.scored] == [-2, 0, 2, 0]
+    assert compare_objectives(groups).say == pytest.approx({"length": math.nan, "clip": 1.0}, nan_ok=True)

@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 import torch
@@ -28,13 +27,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.registry import ALGORITHMS as ALGORITHM_REGISTRY
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Example, Moments, Prompt, Sample
-from raftdiff.loop.drift import (
-    MAX_LEARNING_RATE,
-    MAX_SETTLED_GROWTH,
-    DriftController,
-    ImageDriftProbe,
-    compute_update_scale,
-)
+from raftdiff.loop.drift import ImageDriftProbe
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.planning.static_plan import build_static_plan
@@ -68,66 +61,6 @@ def plain_run(tmp_path_factory) -> raftdiff.Result:
 # -- the step size ----------------------------------------------------------------------------------------------------
 
 
-def take_round(controller: DriftController, sensitivity: float, *, num_steps: int = 32, factor: float = 1.0) -> int:
-    """Follow a drift of 0.1 on a model whose change is linear in the rates. Return the number of measurements."""
-    measure_drift = Mock(side_effect=lambda: (sensitivity * controller.rate_sum) ** 2)
-    controller.start_round(num_steps)
-    for step in range(1, num_steps + 1):
-        controller.step(step, num_steps, factor * controller.learning_rate, 0.1, measure_drift)
-    return measure_drift.call_count
-
-
-@pytest.mark.parametrize("sensitivity", [1.0, 30.0, 1000.0])
-def test_controller_reaches_its_target_at_any_sensitivity(sensitivity):
-    controller = DriftController(max_settled_growth=2)
-    assert take_round(controller, sensitivity) == 6
-    assert take_round(controller, sensitivity) == 1
-    assert controller.drift == pytest.approx(0.1)
-
-
-@pytest.mark.parametrize(("changes", "expected"), [({"factor": 0.5}, 0.025), ({"num_steps": 128}, 0.1)])
-def test_settled_controller_needs_no_search_for_a_smaller_step_or_a_longer_round(changes, expected):
-    controller = DriftController(max_settled_growth=2)
-    take_round(controller, 30.0)
-    for _ in range(2):
-        take_round(controller, 30.0, **changes)
-        assert controller.drift == pytest.approx(expected)
-
-
-@pytest.mark.parametrize("sensitivity", [10.0, 100.0])
-def test_first_round_makes_up_for_the_small_steps_of_its_search(sensitivity):
-    controller = DriftController(max_settled_growth=2)
-    take_round(controller, sensitivity)
-    assert controller.drift == pytest.approx(0.1)
-
-
-def test_rounds_that_differ_by_chance_stay_near_the_target():
-    controller = DriftController(max_settled_growth=2)
-    drifts = []
-    for round in range(20):  # answering each in full would miss by a factor of 2.4
-        take_round(controller, 100.0 * 1.25 ** (-1) ** round, num_steps=4)
-        drifts.append(controller.drift)
-    assert min(drifts[2:]) > 0.05
-    assert max(drifts[2:]) < 0.2
-
-
-def test_large_overshoot_is_corrected_at_once():
-    controller = DriftController(max_settled_growth=2)
-    for sensitivity in (30.0, 30.0, 300.0, 300.0):
-        take_round(controller, sensitivity)
-    assert controller.drift == pytest.approx(0.1)
-
-
-@pytest.mark.parametrize("num_good_rounds", [0, 2])
-def test_failed_measurement_keeps_the_rate(num_good_rounds):
-    controller = DriftController(max_settled_growth=2)
-    for _ in range(num_good_rounds):
-        take_round(controller, 30.0)
-    rate = controller.learning_rate
-    take_round(controller, math.nan)
-    assert controller.learning_rate == rate
-
-
 @pytest.mark.integration
 def test_probe_reports_predictions_of_nan(tmp_path):
     run = make_pipeline_run(configure(tmp_path))
@@ -138,22 +71,6 @@ def test_probe_reports_predictions_of_nan(tmp_path):
     assert math.isnan(probe.measure())
 
 
-def test_controller_bounds_the_rate_if_nothing_moves():
-    controller = DriftController(max_settled_growth=2)
-    take_round(controller, 0.0)
-    assert controller.learning_rate == MAX_LEARNING_RATE
-
-
-@pytest.mark.parametrize(("modality", "growth"), [("image", 2), ("text", 1)])
-def test_settled_rate_is_bounded_when_the_gradients_vanish(modality, growth):
-    controller = DriftController(MAX_SETTLED_GROWTH[modality])
-    take_round(controller, 30.0)
-    settled_rate = controller.learning_rate
-    for _ in range(5):
-        take_round(controller, 0.1)
-    assert controller.learning_rate == growth * settled_rate
-
-
 @pytest.mark.parametrize(
     ("steps", "guidance_scale", "timesteps", "drift"),
     [
@@ -162,9 +79,9 @@ def test_settled_rate_is_bounded_when_the_gradients_vanish(modality, growth):
         (8, 1.5, "sampler", 0.02),  # SDXL Lightning
         (10, 2.0, "sampler", 0.02),
         (4, None, "sampler", 0.02),  # FLUX.1 schnell
-        (12, None, "highest-noise", 0.1),  # a quick look at SDXL, whose default is 5
-        (10, 5.0, "highest-noise", 0.1),
-        (20, 1.0, "highest-noise", 0.1),  # FLUX.1 dev
+        (12, None, "balanced", 0.1),  # a quick look at SDXL, whose default is 5
+        (10, 5.0, "balanced", 0.1),
+        (20, 1.0, "balanced", 0.1),  # FLUX.1 dev
     ],
 )
 def test_distilled_model_trains_at_its_timesteps_in_smaller_steps(steps, guidance_scale, timesteps, drift):
@@ -196,7 +113,7 @@ def test_run_logs_that_it_takes_the_drift_of_a_distilled_model(tmp_path, changes
 def test_public_demo_does_not_get_the_recipe_of_a_distilled_model(task):
     _, config = load_compare_config(PRESETS_DIR / "demos" / f"{task}.yaml").runs()[0]
     training = resolve(config).training
-    assert training.timesteps == "highest-noise"
+    assert training.timesteps == "balanced"
     assert training.target_drift == 0.1
 
 
@@ -215,6 +132,18 @@ def test_policy_gradients_on_images_take_shrinking_steps(settings, schedule, dri
     assert training.target_drift == drift
 
 
+@pytest.mark.parametrize(
+    ("options", "fraction", "batch_size"),
+    [({}, 0.4, 32), ({"timestep_fraction": 1.0}, 1.0, 80), ({"steps_per_sample": 5}, 1.0, 40)],
+)
+def test_policy_gradients_on_images_train_the_first_steps_of_ten(options, fraction, batch_size):
+    algorithm = {"name": "policy-gradient", "options": options}
+    config = resolve(RunConfig(algorithm=algorithm, sampling={"num_inference_steps": 30}))
+    assert config.sampling.rollout_steps == 10
+    assert config.algorithm.options["timestep_fraction"] == fraction
+    assert config.training.batch_size == batch_size
+
+
 @pytest.mark.integration
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_drift_does_not_depend_on_alpha(tmp_path, algorithm):
@@ -228,16 +157,11 @@ def test_drift_does_not_depend_on_alpha(tmp_path, algorithm):
     assert 1 / 4 < weak["drift"] / strong["drift"] < 4  # 256 at equal rates
 
 
-@pytest.mark.parametrize(("drift", "scale"), [(0.4, 0.5), (0.064, 1.25), (0.001, 2), (0, 1), (math.nan, 1)])
-def test_update_is_scaled_by_the_root_of_the_missing_drift(drift, scale):
-    assert compute_update_scale(drift, target=0.1) == pytest.approx(scale)
-
-
 @pytest.mark.integration
 def test_rounds_with_a_baseline_end_at_their_target_drift(tmp_path):
     config = configure(tmp_path, rounds=4, training={"steps": 8, "target_drift": 0.002})
-    drifts = [report.training["drift"] for report in run_rounds(make_pipeline_run(config)).reports[1:]]
-    assert drifts == pytest.approx([0.002, 0.002 / 2, 0.002 / 3, 0.002 / 4], rel=0.2)
+    for report in run_rounds(make_pipeline_run(config)).reports[1:]:
+        assert report.training["drift"] == pytest.approx(0.002 * report.training["step_scale"] ** 2, rel=0.2)
 
 
 @pytest.mark.integration
@@ -253,10 +177,11 @@ def test_ema_follows_a_rescaled_round(tmp_path, monkeypatch):
 
 
 @pytest.mark.integration
-def test_report_shows_the_rate_and_the_drift(plain_run):
+def test_report_shows_the_rate_the_drift_and_the_agreement(plain_run):
     report = plain_run.report_path.read_text()
     assert "training: learning_rate" in report
     assert "training: drift" in report
+    assert "training: agreement" in report
 
 
 @pytest.mark.parametrize("modality", ["image", "text"])
@@ -270,7 +195,7 @@ def test_step_size_of_the_user_changes_no_other_setting(modality, algorithm, nam
 
 @pytest.mark.integration
 def test_fixed_rate_is_divided_by_the_root_of_the_round(tmp_path):
-    config = configure(tmp_path, training={"learning_rate": 0.003})
+    config = configure(tmp_path, training={"learning_rate": 0.003, "schedule": "inverse-sqrt"})
     reports = run_rounds(make_pipeline_run(config)).reports
     assert [report.training["learning_rate"] for report in reports[1:]] == pytest.approx([0.003, 0.003 / 2**0.5])
 

@@ -56,7 +56,7 @@ def test_python_example_has_the_recipe_of_the_preset():
     (code,) = re.findall(r"```python\n([^`]*)```", (ROOT / "README.md").read_text(encoding="utf-8"))
     call = next(node for node in ast.walk(ast.parse(code)) if isinstance(node, ast.Call) and len(node.keywords) > 1)
     settings = {keyword.arg: ast.literal_eval(keyword.value) for keyword in call.keywords}
-    settings["prompts"] = ast.literal_eval(call.args[1])
+    settings["prompts"] = {"source": ast.literal_eval(call.args[1]), "per_round": settings.pop("prompts_per_round")}
     settings["rewards"] = settings.pop("reward")
     settings["evaluation"]["prompts"] = settings.pop("held_out")
     differences = diff_configs(resolve(parse_config(settings, where="README")), resolve(load_preset("sdxl-taste")))

@@ -17,7 +17,7 @@ base:
   # Class fractions are computed per batch.
   sampling: {samples_per_prompt: 48, batch_size: 48, num_inference_steps: 6}
   # So few steps are the setting of a distilled model, which this is not.
-  training: {target_drift: 0.1, timesteps: highest-noise}
+  training: {target_drift: 0.1, timesteps: balanced}
   evaluation:
     every: 2
     seeds_per_prompt: 48

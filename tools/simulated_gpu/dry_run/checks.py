@@ -15,7 +15,7 @@ from .usage import Usage
 
 README_EXAMPLE = "readme"
 README_SHORTCUTS = {
-    "rounds=24": "rounds=2",
+    "rounds=48": "rounds=2",
     '"packaged:train"': '["a lighthouse at dawn", "a fox in the snow", "a bowl of oranges"]',
     '"packaged:held-out"': '["a sailing boat on a lake", "an old market street"]',
 }

@@ -37,10 +37,10 @@ def find_dataset(folder: Path, write: Callable[[Path], None]) -> Path:
 
 
 def write_votes(folder: Path) -> None:
-    """Write pairs of the toy model's images for the demo's training prompts, decided by their true rating."""
-    demo = load_preset("shapes-aesthetic")
-    held_out = load_prompts(demo.evaluation.prompts or [])
-    candidates = [prompt for prompt in load_prompts(demo.prompts.source) if prompt not in held_out]
+    """Write pairs of the toy model's images for prompts with one object, decided by their true rating."""
+    preset = load_preset("shapes-aesthetic")
+    held_out = load_prompts(preset.evaluation.prompts or [])
+    candidates = [prompt for prompt in load_prompts(preset.prompts.source) if prompt not in held_out]
     config = parse_config({"sampling": {"num_inference_steps": 10, "guidance_scale": 5.0}}, where="votes")
     sampler = build_sampler(config, load_model(config.model))
     rng = np.random.default_rng(0)

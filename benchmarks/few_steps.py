@@ -186,7 +186,7 @@ def train_adapter(folder: Path, student: Path) -> Path:
 
 
 def configure_comparison(folder: Path, student: Path, adapter: Path, seeds: Sequence[int]) -> raftdiff.CompareConfig:
-    """Give every method 48 updates with the rewards, the LoRA and the learning rate of the tuned demo."""
+    """Give every method 48 updates with the rewards, the LoRA and the learning rate of the tuned preset."""
     base: dict[str, Any] = {
         "rounds": 2,
         "model": {"path": str(student)},

@@ -74,7 +74,7 @@ REWARDS = {WarmthReward.name: WarmthReward()}
 def describe_case(case: str) -> dict[str, Any]:
     """Return what a case changes in the preset `shapes-votes`. The first held-out reward is the taste."""
     if case in TOY_TASTES:
-        prompts = load_preset("demo").evaluation.prompts
+        prompts = load_preset("shapes-aesthetic").evaluation.prompts
         return {"evaluation": {"prompts": prompts, "every": 4, "held_out_rewards": [TOY_TASTES[case], ADHERENCE]}}
     if case != "content":
         raise SystemExit(f"unknown case {case}; choose from {', '.join(TOY_TASTES)}, content")

@@ -31,7 +31,7 @@ from .conversions import eps_to_v, eps_to_x0, v_to_x0, velocity_to_eps, velocity
 
 SHIFTED_DISTRIBUTIONS = ("logit-normal", "mode")
 NOISE_LEVEL_DISTRIBUTIONS = ("high-noise", "highest-noise", "balanced")
-BAND_EDGES = (0.5, 0.85, 0.94, 0.98, 1.0)  # the noise levels at the quartiles of `balanced`
+BAND_EDGES = (0.2, 0.7, 0.93, 0.98, 1.0)  # the noise levels at the quartiles of `balanced`
 MODE_SCALE = 1.29  # as in the SD 3 paper and in diffusers' training script
 # Of alpha^2 and sigma^2 where a velocity divides by them. Stable Diffusion ends at an alpha^2 of 0.0047, but DDPM's
 # schedule at 0.00004, which would magnify the model's smallest errors 25,000 times.

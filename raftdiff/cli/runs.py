@@ -42,6 +42,12 @@ from .compare import print_comparison
 from .options import DEMOS, PUBLIC_DEMOS
 from .plan import format_run_estimate
 
+DEMO_GOALS = {
+    "image": "The toy model learns a taste: dark backgrounds, unless the prompt names another.",
+    "edit": "The toy editing model learns to make the edit that is asked for, and no other.",
+    "text": "The toy language model learns to translate French captions into English.",
+}
+
 
 def train(args: Namespace, console: Console) -> None:
     """Train with the configuration of the command line."""
@@ -73,6 +79,7 @@ def demo(args: Namespace, console: Console) -> None:
     preset = load_preset(DEMOS[args.task])
     name = find_unused_name(args.output, preset.name)
     config = preset.model_copy(update={"name": name, "output": args.output, "seed": args.seed})
+    console.print(DEMO_GOALS[args.task], soft_wrap=True)
     result = _train_and_print(config, console)
     diversity = result.aligned[0].metrics["diversity"].mean / result.base[0].metrics["diversity"].mean
     limit = "" if args.task == "text" else f"; below {result.config.evaluation.min_diversity:.0%} it has collapsed"

@@ -76,10 +76,12 @@ def load_saved_config(path: Path) -> RunConfig:
     """
     values = _read_mapping(path)
     if _pop_format(values, path):
+        _keep_all_policy_gradient_steps(values)
         return parse_config(values, where=str(path))
     match values:
         case {"training": {"target_drift": _}}:  # 0.4.0 saved every setting, and was the first to have this one
             _upgrade_from_0_4(values)
+            _keep_all_policy_gradient_steps(values)
             return close_triggers(parse_config(values, where=str(path)))
     raise ConfigError(
         f"{path} is from raftdiff 0.3.0 or earlier, whose runs this version cannot open. Its LoRA files still load: "
@@ -180,6 +182,18 @@ def _upgrade_from_0_4(values: dict[str, Any]) -> None:
                 _keep_published_ocr_rule(values)
                 if name == "policy-gradient" and values["training"].get("batch_size") is None:
                     values["training"]["batch_size"] = 8  # a fixed learning rate turned its recipe off
+
+
+def _keep_all_policy_gradient_steps(values: dict[str, Any]) -> None:
+    """Write out that policy gradients up to 0.5.0 sampled in all denoising steps, and trained on all."""
+    match values:
+        case {
+            "algorithm": {"name": "policy-gradient", "options": dict(options)},
+            "model": {"modality": "image"},
+            "sampling": dict(sampling),
+        } if "timestep_fraction" not in options:
+            options["timestep_fraction"] = 1.0
+            sampling["rollout_steps"] = sampling.get("rollout_steps") or sampling.get("num_inference_steps")
 
 
 def _keep_published_ocr_rule(values: dict[str, Any]) -> None:

@@ -230,8 +230,8 @@ class AdapterConfig(BaseConfig):
     targets: Literal["attention", "linear", "all"] | OneOrMany[str] | None = None
     """Layers that get a LoRA: `attention` for the attention projections, `linear` for every linear layer, `all` for
     every linear layer and ungrouped convolution, or a list of layer-name suffixes. If absent, those of `init_from`,
-    `all` for `sft` on example images, and otherwise `linear`. `linear` and `all` leave out some layers of FLUX
-    (docs/lora.md#layers-of-flux)."""
+    `all` for losses that compare good and bad images and for `sft` on example images, and otherwise `linear`. `linear`
+    and `all` leave out some layers of FLUX (docs/lora.md#layers-of-flux)."""
     text_encoders: Annotated[bool, IMAGE_ONLY] = False
     """Also train a LoRA on the attention layers of the CLIP text encoders of Stable Diffusion, SDXL, SD3 and Flux
     (docs/lora.md#rank-layers-and-variants)."""
@@ -687,7 +687,8 @@ class RunConfig(BaseConfig):
     `rewards` of another file (docs/ai-feedback.md#how-to-run-it)."""
     combine: CombineMethod = "standardized"
     """How to combine the rewards. `sum` adds the weighted raw values. `standardized` adds weighted values standardized
-    over the round's samples. The others are the formulas of docs/rewards.md#combining, on values standardized over all
+    over the round's samples, with equal spreads within prompts.
+    The others are the formulas of docs/rewards.md#combining, on values standardized over all
     samples so far."""
     algorithm: AlgorithmConfig = AlgorithmConfig()
     sampling: SamplingConfig = SamplingConfig()

@@ -11,12 +11,10 @@ from dataclasses import replace
 from statistics import fmean
 from typing import NamedTuple
 
-import torch
-
-from raftdiff.core.types import Evaluation, Phase, RoundReport
+from raftdiff.core.types import Phase, RoundReport
 from raftdiff.functional.evaluation import HELD_OUT_PAIRS, count_samples
 from raftdiff.functional.history import History
-from raftdiff.functional.objectives import compute_evaluation_scores, compute_scale
+from raftdiff.functional.objectives import compute_scale
 from raftdiff.functional.verdict import find_fault, list_best_rounds, may_gain
 from raftdiff.runtime.cost_tracker import count_training_passes
 from raftdiff.storage.checkpoints import CheckpointManager
@@ -146,7 +144,9 @@ def have_scores_fallen(session: Session, reports: Sequence[RoundReport]) -> bool
     if not run.config.evaluation.early_stopping or run.algorithm.trains_on == "data" or reports[-1].round % num_rounds:
         return False
     base = reports[0].evaluations[0]
-    rewards = [_compute_round_reward(session, report, base) for report in reports[1:]]
+    # An algorithm that does not sample generates and scores its images in its loss.
+    means = [report.rewards if run.algorithm.samples else report.training for report in reports[1:]]
+    rewards = [mean.get("reward", math.nan) for mean in means]
     earlier = [reward for reward in rewards[:-num_rounds] if not math.isnan(reward)]
     latest = [reward for reward in rewards[-num_rounds:] if not math.isnan(reward)]
     if not earlier or not latest:
@@ -155,16 +155,3 @@ def have_scores_fallen(session: Session, reports: Sequence[RoundReport]) -> bool
     count_per_round = run.config.sampling.samples_per_prompt if num_prompts == 1 else num_prompts
     standard_error = compute_scale(base.per_sample["reward"]).deviation / math.sqrt(len(latest) * count_per_round)
     return fmean(latest) < fmean(earlier) - 2 * standard_error
-
-
-def _compute_round_reward(session: Session, report: RoundReport, base: Evaluation) -> float:
-    """Combine the mean scores of a round's samples on the scale of the evaluations."""
-    if not session.run.algorithm.samples:  # its loss generates and scores them
-        return report.training.get("reward", math.nan)
-    means = {name: torch.tensor([report.rewards.get(name, math.nan)]) for name in session.reward_weights}
-    # A reward has no mean if it applies to none of the round's prompts.
-    inapplicable = {name: mean.isnan() for name, mean in means.items()} if report.scored else {}
-    scores = compute_evaluation_scores(
-        means, session.reward_weights, session.config.combine, base=base, inapplicable=inapplicable
-    )
-    return float(scores["reward"])

@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
+import torch
 
 from raftdiff.core.errors import DeviceMemoryError, SamplingError, truncate
 from raftdiff.core.types import (
@@ -24,7 +25,8 @@ from raftdiff.core.types import (
 from raftdiff.functional.advice import format_settings, suggest_longer_texts
 from raftdiff.functional.evaluation import TRUNCATED, is_truncated
 from raftdiff.functional.history import History
-from raftdiff.functional.selection import find_tied_prompts, reward_key
+from raftdiff.functional.objectives import compute_evaluation_scores
+from raftdiff.functional.selection import find_tied_prompts
 from raftdiff.functional.verdict import find_fault
 from raftdiff.reporting.model_card import (
     build_modelspec,
@@ -36,6 +38,7 @@ from raftdiff.reporting.model_card import (
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.tables import flatten_metrics
 from raftdiff.reporting.tracking import Tracker
+from raftdiff.runtime.batches import group_indices
 from raftdiff.runtime.cost_tracker import count_training_passes
 from raftdiff.storage.files import publish_folder, publish_safetensors, remove, sort_header, write_file
 from raftdiff.storage.metrics import append_metrics, find_comfyui_lora
@@ -59,6 +62,7 @@ def summarize_round(
     moments: Mapping[str, Moments],
     examples: Sequence[Example],
     training: Mapping[str, float],
+    reports: Sequence[RoundReport],
 ) -> RoundReport:
     """Build the report of a round from its stages up to training. All processes must call this.
 
@@ -70,6 +74,7 @@ def summarize_round(
         moments: the running statistics of each reward by its name.
         examples: the selected training examples.
         training: the mean training metrics.
+        reports: the reports of the base model and of the earlier rounds.
 
     Returns:
         The report, which becomes one line of metrics.jsonl.
@@ -91,7 +96,7 @@ def summarize_round(
         failed=len(all_samples) - len(scored_samples) - num_invalid,
         skipped=num_invalid,
         selected=len(examples),
-        rewards=_compute_reward_means(groups, scored_samples),
+        rewards=_compute_reward_means(session, scored_samples, reports[0].evaluations[0]) if scored_samples else {},
         training=training,
         costs=session.collect_costs(),
         phase=phase,
@@ -109,23 +114,30 @@ def _exclude_user_data(groups: Sequence[Group], data: Sequence[Example]) -> list
     return filtered
 
 
-def _compute_reward_means(groups: Sequence[Group], scored_samples: Sequence[ScoredSample]) -> dict[str, float]:
-    if not scored_samples:
-        return {}
+def _compute_reward_means(
+    session: Session, scored_samples: Sequence[ScoredSample], base: Evaluation
+) -> dict[str, float]:
     means = {}
     for name in dict.fromkeys(name for scored in scored_samples for name in scored.scores):
         values = [scored.scores[name] for scored in scored_samples if name in scored.scores]
         means[name] = float(np.mean(values))
-    means["reward"] = float(np.mean([reward_key(scored) for scored in scored_samples]))
-    best_rewards = []
-    for group in groups:
-        if group.scored:
-            best_rewards.append(max(reward_key(scored) for scored in group.scored))
-    means["best_of_group"] = float(np.mean(best_rewards))
+    reward_N = _combine_as_in_evaluations(session, scored_samples, base)
+    by_prompt = group_indices(scored.sample.prompt.id for scored in scored_samples)
+    means["reward"] = float(reward_N.mean())
+    means["best_of_group"] = float(np.mean([float(reward_N[indices].max()) for indices in by_prompt]))
     means["log_ratio"] = float(np.mean([scored.log_ratio for scored in scored_samples]))
     if all(scored.sample.completion is not None for scored in scored_samples):
         means[TRUNCATED] = float(np.mean([is_truncated(scored.sample) for scored in scored_samples]))
     return means
+
+
+def _combine_as_in_evaluations(session: Session, samples: Sequence[ScoredSample], base: Evaluation) -> torch.Tensor:
+    """Return combined rewards [N] on the scale of all rounds. Those that selection ranks by can have a mean of 0."""
+    weights = session.reward_weights
+    values = {name: torch.tensor([scored.scores.get(name, math.nan) for scored in samples]) for name in weights}
+    inapplicable = {name: value_N.isnan() for name, value_N in values.items()}
+    scores = compute_evaluation_scores(values, weights, session.config.combine, base=base, inapplicable=inapplicable)
+    return scores["reward"]
 
 
 # -- after each round -------------------------------------------------------------------------------------------------
@@ -141,7 +153,9 @@ def publish_base(session: Session, evaluations: tuple[Evaluation, ...]) -> Round
     Returns:
         The report of round 0.
     """
-    report = summarize_round(session, 0, Phase(sampled_round=0), groups=[], moments={}, examples=[], training={})
+    report = summarize_round(
+        session, 0, Phase(sampled_round=0), groups=[], moments={}, examples=[], training={}, reports=[]
+    )
     report = replace(report, evaluations=evaluations)
     if session.is_main:
         append_metrics(session.paths.metrics, report)

@@ -81,7 +81,7 @@ def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int
         groups, moments = scoring.score_round(session, phase, samples, reports)
         examples = selection.select(session, round, phase, prompts, groups, reports)
         metrics = train_stage.train_round(session, round, phase, groups, examples, reports, first_step=first_step)
-        report = publishing.summarize_round(session, round, phase, groups, moments, examples, metrics)
+        report = publishing.summarize_round(session, round, phase, groups, moments, examples, metrics, reports)
         report = evaluation.evaluate_if_due(session, report, reports)
         publishing.publish_round(session, report, reports)
         reports.append(report)

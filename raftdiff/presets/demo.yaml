@@ -1,14 +1,48 @@
-# The toy model learns to draw on black, unless the prompt names another background. `raftdiff demo` runs it.
+# The toy model learns a taste for dark backgrounds, unless the prompt names another. `raftdiff demo` runs it.
 name: demo
 model: {path: shapes}
 rounds: 5 # a clear taste needs few images
-prompts: {source: shapes:all/192/11, per_round: 16}
 rewards:
-  - {name: image-stats, label: brightness, weight: -1.0, options: {metric: brightness}}
-  - {name: aesthetic, weight: 0.25, options: {model: shapes, head: shapes}}
+  - {name: image-stats, label: brightness, weight: -2.0, options: {metric: brightness}}
+  - {name: aesthetic, weight: 0.5, options: {model: shapes, head: shapes}}
   # Diversity in pixels would be mostly that of the backgrounds, which this taste gives up.
-  - {name: clip, weight: 1.0, options: {model: shapes, diversity: true}}
+  - {name: clip, weight: 1.5, options: {model: shapes, diversity: true}}
 sampling: {samples_per_prompt: 4, batch_size: 64, num_inference_steps: 10, guidance_scale: 5.0}
+prompts:
+  per_round: 16
+  source:
+    - a green cross
+    - a yellow circle
+    - a purple circle on a white background
+    - a purple triangle
+    - an orange circle
+    - an orange square
+    - a large red circle on a pink background
+    - a large red triangle
+    - a small red triangle
+    - a small purple circle
+    - a large blue circle on a gray background
+    - a large green cross
+    - a large red square
+    - a small purple cross
+    - a large green triangle on a cyan background
+    - a small orange triangle
+    - two purple triangles
+    - three orange triangles
+    - two blue crosses on a white background
+    - two yellow squares
+    - two green crosses
+    - three yellow squares
+    - two green triangles on a pink background
+    - three green circles
+    - three yellow triangles
+    - three orange squares
+    - three red circles on a gray background
+    - three blue squares
+    - three yellow crosses
+    - three purple crosses
+    - three orange circles on a cyan background
+    - three purple squares
 evaluation:
   every: 5
   held_out_rewards:

@@ -203,8 +203,7 @@ def build_round_curves(reports: Sequence[RoundReport], trained: Collection[str])
 
     Returns:
         The curves by their keys: `samples/<name>` for each trained reward on the training samples, and
-        `training/<name>` for each training metric. The combined reward has none, because it can be standardized
-        within each round, so that its mean is always 0.
+        `training/<name>` for each training metric.
     """
     means_by_key: dict[str, dict[int, float]] = {}
     for report in reports:

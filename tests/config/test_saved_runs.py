@@ -170,3 +170,15 @@ def test_run_of_0_4_that_trained_with_a_removed_setting_opens_but_does_not_resum
     rewrite_report(config.folder)
     with pytest.raises(ResumeError, match=key):
         run_rounds(make_three_weights_run(config), resume=True)
+
+
+def test_policy_gradients_of_0_5_keep_all_their_steps(tmp_path):
+    config = resolve(RunConfig(algorithm="policy-gradient", sampling={"num_inference_steps": 30}))
+    values = yaml.safe_load(dump_saved_config(config))
+    del values["algorithm"]["options"]["timestep_fraction"]
+    values["sampling"]["rollout_steps"] = None
+    path = tmp_path / "config.yaml"
+    path.write_text(yaml.safe_dump(values))
+    resumed = resolve(load_saved_config(path))
+    assert resumed.algorithm.options["timestep_fraction"] == 1
+    assert resumed.sampling.rollout_steps == 30

@@ -7,6 +7,7 @@ import signal
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from statistics import pstdev
 from typing import Any
 
 import pytest
@@ -162,3 +163,12 @@ def test_statistics_do_not_affect_verdict(tmp_path, warned_run):
 @pytest.mark.parametrize(("name", "options"), [("jpeg", {}), ("image-stats", {"metric": "sharpness"}), ("length", {})])
 def test_size_and_detail_rewards_are_statistics(name, options):
     assert build_reward(RewardConfig(name=name, options=options)).reward.is_statistic
+
+
+def test_mean_reward_of_the_samples_rises_on_the_scale_of_the_base_model(tmp_path):
+    config = make_tiny_config(tmp_path, rounds=4, sampling={"samples_per_prompt": 8})
+    base, first, *_, last = run_rounds(make_three_weights_run(config)).reports
+    std = pstdev(base.evaluations[0].per_sample["redness"])
+    rise = last.rewards["reward"] - first.rewards["reward"]
+    assert rise > 0.5
+    assert rise == pytest.approx((last.rewards["redness"] - first.rewards["redness"]) / std, rel=0.05)

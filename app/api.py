@@ -6,43 +6,40 @@ from collections.abc import Callable
 
 import gradio as gr
 
-from raftdiff.app.arena.arena import Arena
 from raftdiff.app.arena.leaderboard import compute_agreements, compute_standings
 from raftdiff.config.loading import validate_settings
 
 from .comparison import ComparisonSettings, fill_image_settings, generate_comparison, iter_image_records, to_data_url
-from .models import BASE, ImageSettings, ModelManager, ModelVariant
+from .models import BASE, ModelVariant
 from .security import ENDPOINTS
+from .workspace import Workspace
 
 
-def add_endpoints(models: ModelManager, arena: Arena, defaults: ImageSettings) -> None:
-    """Register the public endpoints. Must be called inside a `gr.Blocks` context.
-
-    Args:
-        models: the models that generate and score images.
-        arena: the arena that issues pairs and records votes.
-        defaults: see `fill_image_settings`.
-    """
+def add_endpoints(workspace: Workspace) -> None:
+    """Register the public endpoints, which use the selected model. Must be called inside a `gr.Blocks` context."""
 
     def list_models() -> dict:
         """List the base model, the LoRAs and the rewards."""
+        models = workspace.refresh().models
         return {"base": models.model.path, "loras": list(models.loras), "rewards": models.reward_names}
 
     def compare(settings: dict) -> list:
         """Generate a comparison. The settings are the fields of `raftdiff.app.comparison.ComparisonSettings`."""
         validated = validate_settings(ComparisonSettings, settings, where="settings")
-        *_, rows = generate_comparison(fill_image_settings(validated, models, defaults), models)
+        arena = workspace.refresh()
+        *_, rows = generate_comparison(fill_image_settings(validated, arena.models, arena.settings), arena.models)
         return [{**record, "image": to_data_url(image.png)} for record, image in iter_image_records(rows)]
 
     def pair() -> dict:
         """Return a blind pair of images, and the token to vote on it."""
+        arena = workspace.load()
         issued = arena.next_pair() or arena.generate_pair()
         images = {"left": to_data_url(issued.left.png), "right": to_data_url(issued.right.png)}
         return {"token": issued.token, "prompt": issued.prompt, **images}
 
     def vote(token: str, choice: str) -> dict:
         """Vote `left`, `right`, `tie` or `bad` on a pair. Returns the model and the scores of each side."""
-        recorded = arena.votes.record(token, choice)
+        recorded = workspace.load().votes.record(token, choice)
         return {
             "counted": recorded.choice,
             "left": {"model": recorded.left, "scores": recorded.left_scores},
@@ -51,8 +48,9 @@ def add_endpoints(models: ModelManager, arena: Arena, defaults: ImageSettings) -
 
     def leaderboard() -> dict:
         """Return the standings of the models, and how often each reward agrees with the votes."""
+        arena = workspace.load()
         votes = arena.votes.all()
-        standings = compute_standings(votes, models.compute_id(ModelVariant(name=BASE)))
+        standings = compute_standings(votes, arena.models.compute_id(ModelVariant(name=BASE)))
         return {
             "standings": [vars(standing) for standing in standings],
             "agreements": [vars(agreement) | {"share": agreement.rate} for agreement in compute_agreements(votes)],

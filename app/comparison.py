@@ -342,16 +342,7 @@ def find_best_by_reward(scores: Mapping[str, Mapping[str, float]]) -> dict[str, 
 
 
 def create_archive(settings: ComparisonSettings, rows: Sequence[ComparisonRow], base: str) -> bytes:
-    """Pack a comparison for download.
-
-    Args:
-        settings: the settings of the comparison.
-        rows: its images.
-        base: the path or Hub id of the base model.
-
-    Returns:
-        A zip file with one PNG per image, and the settings, seeds and scores in `settings.json`.
-    """
+    """Return a zip file with one PNG per image, and the base model, settings and scores in `settings.json`."""
     buffer = io.BytesIO()
     records = []
     with zipfile.ZipFile(buffer, "w", zipfile.ZIP_STORED) as archive:

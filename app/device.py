@@ -30,7 +30,7 @@ class QueueFullError(RaftdiffError):
 
 
 class Cancelled(RaftdiffError):
-    """The request was canceled, or the app is shutting down."""
+    """The request was canceled, or the queue is closed."""
 
 
 def ignore_status(text: str, fraction: float) -> None:
@@ -62,9 +62,9 @@ class DeviceQueue:
         return bool(self._tickets)
 
     def raise_if_closed(self) -> None:
-        """Raise Cancelled if the app is shutting down."""
+        """Raise Cancelled if the queue is closed."""
         if self.closed:
-            raise Cancelled("the app is shutting down")
+            raise Cancelled("the model was unloaded; try again")
 
     @contextmanager
     def acquire(self, on_status: StatusFn = ignore_status) -> Iterator[None]:
@@ -75,7 +75,7 @@ class DeviceQueue:
 
         Raises:
             QueueFullError: `max_waiting` requests are already waiting.
-            Cancelled: `on_status` raised it, or the app is shutting down.
+            Cancelled: `on_status` raised it, or the queue is closed.
         """
         ticket = object()
         with self._changed:

@@ -84,15 +84,7 @@ class Gallery:
             )
 
     def list_newest(self, limit: int, *, favorites_only: bool = False) -> list[GalleryImage]:
-        """List the most recent images.
-
-        Args:
-            limit: the maximum number of images.
-            favorites_only: whether to list only favorites.
-
-        Returns:
-            The images, newest first.
-        """
+        """List up to `limit` images, newest first."""
         with self._database.transaction() as connection:
             rows = connection.execute(
                 f"SELECT {COLUMNS} FROM images WHERE favorite >= ? ORDER BY drawn_at DESC, id LIMIT ?",

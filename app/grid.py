@@ -8,14 +8,13 @@ from raftdiff.config.loading import validate_settings
 from raftdiff.core.errors import ConfigError
 from raftdiff.data.webui_syntax import strip_webui_syntax
 
-from .comparison import ComparisonSettings, fill_image_settings, make_progress_callback, parse_integers
+from .comparison import ComparisonSettings, make_progress_callback, parse_integers
 from .device import StatusFn, ignore_status
 from .models import GeneratedImage, ImageSettings, ModelManager
-from .runs import get_by_name
 
 NONE = "(none)"
 SEED = "seed"
-WEIGHT = "LoRA scale"
+WEIGHT = "LoRA strength"
 STEPS = "steps"
 GUIDANCE = "guidance scale"
 ROUND = "round"
@@ -30,16 +29,12 @@ Grid = dict[str, dict[str, ComparisonSettings]]
 """The settings of each cell, by the labels of its row and its column."""
 
 
-def plan_grid(
-    models: ModelManager, prompt: str, lora: str | None, defaults: ComparisonSettings, x: Axis, y: Axis
-) -> Grid:
+def plan_grid(models: ModelManager, settings: ComparisonSettings, x: Axis, y: Axis) -> Grid:
     """Parse both axes and build the settings of each cell.
 
     Args:
         models: the app's models.
-        prompt: the prompt of all images.
-        lora: the name of a LoRA, or None for the base model.
-        defaults: has the first seed, and the `defaults` of `fill_image_settings`.
+        settings: has the values that no axis varies. Only its first prompt, seed and LoRA are used.
         x: the axis of the columns.
         y: the axis of the rows.
 
@@ -49,25 +44,24 @@ def plan_grid(
     """
     x_name, x_text = x
     y_name, y_text = y
-    if lora is not None:
-        get_by_name("LoRA", lora, models.loras)
+    settings.check(models)
+    lora = next(iter(settings.loras), None)
     if x_name == y_name:
         raise ConfigError("choose different settings for the rows and the columns")
     if lora is None and {x_name, y_name} & {WEIGHT, ROUND}:
-        raise ConfigError("the base model has no LoRA scale or training rounds; choose a LoRA as the model")
+        raise ConfigError("the base model has no LoRA strength or training rounds; tick a LoRA")
     x_values = _parse_axis(x_name, x_text)
     y_values = _parse_axis(y_name, y_text)
     if len(x_values) * len(y_values) > MAX_CELLS:
         raise ConfigError(f"too many images ({len(x_values)} x {len(y_values)}, at most {MAX_CELLS}); use fewer values")
 
-    if prompt:
-        prompt = models.add_triggers(strip_webui_syntax(prompt), [lora] if lora else [])
+    prompt = models.add_triggers(strip_webui_syntax(settings.prompts[0]), settings.loras[:1])
     grid: Grid = {}
     for y_value in y_values:
         cells = {}
         for x_value in x_values:
-            values = {SEED: defaults.seeds[0], y_name: y_value, x_name: x_value}
-            cells[_format_label(x_name, x_value)] = _build_cell(models, prompt, lora, values, defaults.image_settings)
+            values = {SEED: settings.seeds[0], y_name: y_value, x_name: x_value}
+            cells[_format_label(x_name, x_value)] = _build_cell(models, prompt, lora, values, settings.image_settings)
         grid[_format_label(y_name, y_value)] = cells
     return grid
 
@@ -76,17 +70,16 @@ def _build_cell(
     models: ModelManager, prompt: str, lora: str | None, values: Values, defaults: ImageSettings
 ) -> ComparisonSettings:
     fields: dict[str, object] = {
+        **vars(defaults),
         "prompts": [prompt],
         "seeds": [values[SEED]],
         "mix": {lora: values.get(WEIGHT, 1.0)} if lora else {},
     }
     fields |= {name: values[axis] for name, axis in (("steps", STEPS), ("guidance", GUIDANCE)) if axis in values}
-    cell = fill_image_settings(validate_settings(ComparisonSettings, fields, where="grid"), models, defaults)
-    cell.check(models)
+    cell = validate_settings(ComparisonSettings, fields, where="grid")
     round = values.get(ROUND)
     if lora is None or round is None:
         return cell
-    # Substitute the round's LoRA after `check`, which accepts only the LoRAs that users can select.
     round_lora = models.get_round_lora(lora, int(round))
     return cell.model_copy(update={"mix": {round_lora: cell.mix[lora]}})
 

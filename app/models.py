@@ -42,6 +42,7 @@ from raftdiff.workflows.runs import resolve_run_config
 from raftdiff.workflows.saved_run import SavedRun
 
 from .device import DeviceQueue
+from .runs import get_mtime
 
 BASE = "base"
 MAX_CACHED_PIXELS = 160 << 20  # in the cache of generated images: 480 MiB
@@ -108,13 +109,13 @@ class ModelManager:
 
     Args:
         model: the base model, which is loaded immediately.
-        loras: the available LoRAs. Each is loaded on first use and stays loaded.
+        loras: the available LoRAs. Each is loaded on first use, and again after its file has changed.
         rewards: the rewards that score every image.
         prompts: prompts with input images, for image-conditioned models.
         device: the device to load the pipeline on.
         pipeline: a loaded pipeline to use instead of `model.path`.
         batch_size: the initial batch size, which is reduced if the device runs out of memory.
-        max_waiting: the maximum number of requests that wait for the device.
+        device_queue: the queue of the device, if it has one already.
 
     Raises:
         WeightsError: the base model cannot be loaded.
@@ -130,7 +131,7 @@ class ModelManager:
         device: str = "cpu",
         pipeline: Any = None,
         batch_size: int = 4,
-        max_waiting: int = 8,
+        device_queue: DeviceQueue | None = None,
     ):
         self.model = model
         self.pipeline = add_prompt_interface(load_pipeline(model, device) if pipeline is None else pipeline)
@@ -145,12 +146,13 @@ class ModelManager:
         self.loras = {lora.name: lora for lora in loras}
         self.rewards = list(rewards)
         self._prompts_with_images = {prompt.text: prompt for prompt in prompts if prompt.input_images}
-        self.device_queue = DeviceQueue(max_waiting)
+        self.device_queue = device_queue or DeviceQueue()
         self.guidance = GuidanceArgument(self.pipeline)
         self.size_multiple = get_size_multiple(self.pipeline, self.denoiser)
         self.fingerprint = hash_base_weights(self.denoiser)
         self._batch_size = batch_size
-        self._adapters: dict[str, str] = {}
+        self._adapters: dict[tuple[Path, int], str] = {}
+        self._hashes: dict[tuple, str] = {}
         self._dora_strengths: dict[str, float] = {}  # that each DoRA is loaded with
         self._round_loras: dict[str, LoraFile] = {}
         self._cache: OrderedDict[tuple, GeneratedImage] = OrderedDict()
@@ -182,12 +184,27 @@ class ModelManager:
         Returns:
             Its name and a hash of its weights, such as `demo@92d5b0dc`.
         """
-        digest = hashlib.sha256(self.fingerprint.encode())
-        for name, weight in variant.weights:
-            digest.update(f"{weight:g}".encode())
-            for file in list_weight_files(self.loras[name].path):
-                digest.update(file.read_bytes())
-        return f"{variant.name}@{digest.hexdigest()[:8]}"
+        key = self._get_cache_key(variant)
+        if key not in self._hashes:
+            digest = hashlib.sha256(self.fingerprint.encode())
+            for name, weight in variant.weights:
+                digest.update(f"{weight:g}".encode())
+                for file in list_weight_files(self.loras[name].path):
+                    digest.update(file.read_bytes())
+            self._hashes[key] = digest.hexdigest()[:8]
+        return f"{variant.name}@{self._hashes[key]}"
+
+    def find_lora_name(self, path: Path | str) -> str | None:
+        """Return the name under which the LoRA at `path` is registered, or None."""
+        return next((name for name, lora in self.loras.items() if lora.path.resolve() == Path(path).resolve()), None)
+
+    def _get_version(self, name: str) -> tuple[Path, int]:
+        """Return the path of a LoRA and its modification time, because a resumed run replaces its LoRA."""
+        lora = self.loras.get(name) or self._round_loras[name]
+        return lora.path, get_mtime(lora.path)
+
+    def _get_cache_key(self, variant: ModelVariant) -> tuple:
+        return tuple((self._get_version(name), weight) for name, weight in variant.weights)
 
     def find_mismatched_loras(self) -> list[str]:
         """Return a warning for each LoRA that is unreadable or was trained on a different base model."""
@@ -284,11 +301,11 @@ class ModelManager:
             The images, in the order of `seeds`.
 
         Raises:
-            Cancelled: `progress` raised it, or the app is shutting down.
+            Cancelled: `progress` raised it, or `device_queue` is closed.
             ConfigError: the pipeline does not support the size or the guidance scale.
             WeightsError: a LoRA cannot be loaded.
         """
-        keys = {seed: (variant.weights, prompt, seed, settings) for seed in seeds}
+        keys = {seed: (self._get_cache_key(variant), prompt, seed, settings) for seed in seeds}
         images = {seed: self._cache[key] for seed, key in keys.items() if key in self._cache}
         missing = [seed for seed in dict.fromkeys(seeds) if seed not in images]
         if missing:
@@ -370,27 +387,27 @@ class ModelManager:
 
     def _load_adapter(self, name: str, weight: float) -> tuple[str, float]:
         """Return the name of a LoRA's adapter in the pipeline, and its scale in peft. It is loaded on first use."""
-        lora = self.loras.get(name) or self._round_loras[name]
-        if name not in self._adapters:
+        path, mtime = self._get_version(name)
+        if (path, mtime) not in self._adapters:
             adapter = f"lora_{len(self._adapters)}"
-            weights = read_lora(lora.path, self.pipeline)
+            weights = read_lora(path, self.pipeline)
             inject_frozen_lora(self.pipeline, weights, adapter)
             self.denoiser.requires_grad_(False).eval()
-            self._adapters[name] = adapter
+            self._adapters[path, mtime] = adapter
             if any(key.endswith(MAGNITUDE) for key in weights):
-                self._dora_strengths[name] = 1.0
-        adapter = self._adapters[name]
-        if name not in self._dora_strengths:
+                self._dora_strengths[adapter] = 1.0
+        adapter = self._adapters[path, mtime]
+        if adapter not in self._dora_strengths:
             return adapter, weight
-        if self._dora_strengths[name] != weight:  # peft's scale does not apply to magnitudes
-            attach_lora(self.pipeline, lora.path, adapter, weight)
-            self._dora_strengths[name] = weight
+        if self._dora_strengths[adapter] != weight:  # peft's scale does not apply to magnitudes
+            attach_lora(self.pipeline, path, adapter, weight)
+            self._dora_strengths[adapter] = weight
         return adapter, 1.0
 
 
 class _Sampler(DiffusionSampler):
     batch_size_label = "images at once"
-    memory_advice = "generate smaller images, or restart the app with a 16-bit --base"
+    memory_advice = "generate smaller images, or choose a smaller model"
 
 
 class _ProgressBar:

@@ -13,6 +13,7 @@ from raftdiff.config.loading import list_presets, load_preset
 from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError, WeightsError
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
+from raftdiff.core.registry import MODELS
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt
 from raftdiff.data.prompts import load_prompts
@@ -23,8 +24,9 @@ from raftdiff.workflows.runs import resolve_run_folder
 from raftdiff.workflows.saved_run import SavedRun, open_run
 
 from .comparison import MIX, ComparisonSettings, get_image_settings
-from .models import BASE, ImageSettings, LoraFile, ModelManager
+from .models import BASE, ImageSettings, LoraFile
 from .runs import RunFolder, RunIndex
+from .security import LOOPBACK
 
 DEFAULT_MODEL = "shapes"
 DEFAULT_PROMPTS = "packaged:train"  # for the arena
@@ -51,14 +53,21 @@ class AppConfig:
     """Defaults to the first free port from 7860."""
     allow_hosts: Sequence[str] = ()
     configs: Sequence[Path] = ()
-    """Configurations that the Train tab offers, in addition to presets and those of the runs."""
+    """Configurations for new LoRAs, which take precedence over the presets."""
     allow_training: bool = False
     """Whether to allow training and uploads even if other machines can reach the host."""
+    model_folders: Sequence[Path] = ()
+    """If other machines can reach the app, the only folders in which a model can be named by its path."""
+
+    @property
+    def can_train(self) -> bool:
+        """Whether the page may start runs, upload files and change the model."""
+        return self.host in LOOPBACK or self.allow_training
 
 
 @dataclass(frozen=True, kw_only=True)
 class AppState:
-    """The initial state of the app."""
+    """A base model, and what the app shows with it."""
 
     model: ModelConfig
     loras: list[LoraFile]
@@ -73,13 +82,16 @@ class AppState:
     """Problems to show at the top of the page, such as a run that cannot be read."""
 
 
-def load_app_state(config: AppConfig, runs: RunIndex, device: str = "cpu") -> AppState:
+def load_app_state(
+    config: AppConfig, runs: RunIndex, device: str = "cpu", template: RunConfig | None = None
+) -> AppState:
     """Resolve the base model, LoRAs and prompts, and load the rewards.
 
     Args:
         config: the options of the app.
         runs: the existing runs, which provide defaults for the options that are not set.
         device: the device of the reward models.
+        template: has the model to use instead of `config.base` and `config.loras`, and its sampling settings.
 
     Raises:
         ConfigError: the base model is a language model.
@@ -89,20 +101,18 @@ def load_app_state(config: AppConfig, runs: RunIndex, device: str = "cpu") -> Ap
     warnings: list[str] = []
     if config.round is not None and not config.loras:
         raise ConfigError("--round chooses among the LoRAs of a run: give its folder with --lora")
-    if config.loras:
+    if config.loras and template is None:
         requested = [_find_lora(Path(path), config.round) for path in config.loras]
         source_runs = [run for _, run in requested if run is not None]
         model = _choose_model(config.base, source_runs)
         files = [file for file, _ in requested]
     else:
         finished_runs = [run for run in runs.iter_readable(warnings) if run.lora]
-        model = _choose_model(config.base or DEFAULT_MODEL, finished_runs)
-        source_runs = [run for run in finished_runs if _uses_same_components(run, model)]
+        model = template.model if template else _choose_model(config.base or DEFAULT_MODEL, finished_runs)
+        source_runs = [run for run in finished_runs if is_same_model(run.config.model, model)]
         files = [LoraFile(name=run.name, path=run.paths.lora) for run in source_runs[:MAX_LORAS]]
     if model.modality != "image":
-        raise ConfigError(
-            f"{model.path} generates text, but the app compares images; omit --lora, and see its runs in the Runs tab"
-        )
+        raise ConfigError(f"{model.path} generates text, but the app compares images; choose an image model")
     loras: list[LoraFile] = []
     for file in files:
         loras.append(deduplicate_name(file, [lora.name for lora in loras]))
@@ -113,16 +123,23 @@ def load_app_state(config: AppConfig, runs: RunIndex, device: str = "cpu") -> Ap
     run_configs = [run_config for run_config in scored_configs if not run_config.vote_reward]
     if not run_configs and model.path == DEFAULT_MODEL:
         run_configs = [load_preset("demo")]
+    elif not run_configs and template and model.path in MODELS.names():  # toy models understand only their own prompts
+        run_configs = [template]
     prompts = _choose_prompts(config.prompts, run_configs, model, warnings)
     rewards = _build_rewards(config.rewards, [*run_configs, *vote_configs], device, warnings)
 
-    default_configs = [run.config for run in source_runs] or run_configs
+    default_configs = [run.config for run in source_runs] or ([template] if template else run_configs)
     defaults = ComparisonSettings(
         prompts=(prompts[0].text[:1000],),
+        seeds=(0, 1),
         loras=tuple(lora.name for lora in loras[:3]),
         **asdict(get_image_settings(default_configs[0]) if default_configs else ImageSettings()),
     )
-    saved_runs = [SavedRun(config=run.config) for run in source_runs[:MAX_LORAS] if _uses_base_path(run, model.path)]
+    saved_runs = [
+        SavedRun(config=run.config)
+        for run in source_runs[:MAX_LORAS]
+        if _is_same_path(run.config.model.path, model.path)
+    ]
     return AppState(
         model=model,
         loras=loras,
@@ -137,7 +154,7 @@ def load_app_state(config: AppConfig, runs: RunIndex, device: str = "cpu") -> Ap
 def _choose_model(path: str | None, runs: Sequence[RunFolder]) -> ModelConfig:
     """Return the model settings of the first run or preset that uses `path`. None matches any run."""
     for run in runs:
-        if path is None or _uses_base_path(run, path):
+        if path is None or _is_same_path(run.config.model.path, path):
             with open_run(run.config) as saved:
                 return saved.config.model
     path = path or DEFAULT_MODEL
@@ -163,38 +180,13 @@ def _find_lora(path: Path, round: int | None) -> tuple[LoraFile, RunFolder | Non
     return LoraFile(name=folder.resolve().stem, path=folder), None
 
 
-def _uses_base_path(run: RunFolder, base: str) -> bool:
-    """Return whether the run's model is the Hub id or local path `base`."""
-    run_path = Path(expanduser(run.config.model.path))
-    base_path = Path(expanduser(base))
-    if run_path.exists() and base_path.exists():
-        return run_path.resolve() == base_path.resolve()
-    return run_path == base_path
-
-
-def add_new_loras(runs: RunIndex, models: ModelManager) -> None:
-    """Register the LoRAs of finished runs on the app's base model that are not registered yet.
-
-    Args:
-        runs: the runs to search.
-        models: the app's models, which are updated.
-    """
-    registered_paths = {lora.path.resolve() for lora in models.loras.values()}
-    for run in runs.iter_readable([]):
-        if run.lora and run.lora.resolve() not in registered_paths and _uses_same_components(run, models.model):
-            models.add_lora(deduplicate_name(LoraFile(name=run.name, path=run.lora), models.loras))
+def _is_same_path(first: str, second: str) -> bool:
+    """Return whether two Hub ids or local paths name the same model."""
+    return Path(expanduser(first)).resolve() == Path(expanduser(second)).resolve()
 
 
 def deduplicate_name(file: LoraFile, taken: Collection[str]) -> LoraFile:
-    """Give a LoRA a unique name.
-
-    Args:
-        file: the LoRA.
-        taken: the names in use. `base` and `mix` are always reserved.
-
-    Returns:
-        The LoRA, with a suffix such as `-2` if its name is taken.
-    """
+    """Add a suffix such as `-2` to the name of a LoRA if it is in `taken`, or is `base` or `mix`."""
     name = file.name
     suffix = 2
     while name in taken or name in (BASE, MIX):
@@ -203,12 +195,10 @@ def deduplicate_name(file: LoraFile, taken: Collection[str]) -> LoraFile:
     return replace(file, name=name)
 
 
-def _uses_same_components(run: RunFolder, model: ModelConfig) -> bool:
-    """Return whether a run was trained on this model, with the same VAE, LoRAs and textual inversions."""
+def is_same_model(first: ModelConfig, second: ModelConfig) -> bool:
+    """Return whether two models have the same weights, including the VAE, LoRAs and textual inversions."""
     # The paths are compared separately, because different strings can name the same folder.
-    run_base = run.config.model.base.model_copy(update={"path": ""})
-    app_base = model.base.model_copy(update={"path": ""})
-    return run_base == app_base and _uses_base_path(run, model.path)
+    return first.base == second.base.model_copy(update={"path": first.path}) and _is_same_path(first.path, second.path)
 
 
 def _choose_prompts(

@@ -13,24 +13,21 @@ from dataclasses import replace
 from itertools import combinations, cycle
 
 from raftdiff.app.comparison import make_progress_callback
-from raftdiff.app.device import StatusFn, ignore_status
-from raftdiff.app.models import BASE, GeneratedImage, ImageSettings, ModelManager, ModelVariant
+from raftdiff.app.device import Cancelled, StatusFn, ignore_status
+from raftdiff.app.models import BASE, ImageSettings, ModelManager, ModelVariant
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Prompt
 from raftdiff.functional.intervals import MIN_COUNT
 from raftdiff.functional.preferences import choose_held_out_prompts
 
 from .leaderboard import Standing, compute_information_gain, compute_standings
-from .votes import Pair, PairSide, VoteStore
+from .votes import MAX_OPEN_PAIRS, Pair, PairSide, Vote, VoteStore
 
 NUM_PREFETCHED = 2  # pairs
 SHARED_PAIR_PROBABILITY = 1 / 3  # that a named rater gets a pair that others have voted on
 TWO_MODEL_PROBABILITY = 1 / 3  # that a pair compares two models, if a LoRA is available
 HELD_OUT_FRACTION = 0.2  # of the prompts; runs on the votes do not sample them
-NUM_BLIND_VOTES = 20  # on a new LoRA against the base model, before any other pair
-
-Sides = Sequence[tuple[ModelVariant, GeneratedImage]]
-"""Two images, each with its model."""
+NUM_BLIND_VOTES = 20  # on a new LoRA against its predecessor, before any other pair
 
 
 class Arena:
@@ -41,14 +38,26 @@ class Arena:
         votes: stores the pairs and votes.
         prompts: the prompts, which are sampled uniformly.
         settings: the sampling settings of all images.
+        current_model: the name of the model whose images are voted on. A LoRA begins with a blind test.
+        predecessor: the name of the model from which that LoRA was trained.
     """
 
-    def __init__(self, models: ModelManager, votes: VoteStore, prompts: Sequence[Prompt], settings: ImageSettings):
+    def __init__(
+        self,
+        models: ModelManager,
+        votes: VoteStore,
+        prompts: Sequence[Prompt],
+        settings: ImageSettings,
+        *,
+        current_model: str = BASE,
+        predecessor: str = BASE,
+    ):
         self.models = models
         self.votes = votes
         self.settings = settings
-        self.current_model = BASE
-        """The name of the model that generates single-model pairs."""
+        variants = {variant.name: variant for variant in models.variants()}
+        self.current_model = variants[current_model]
+        self.predecessor = variants[predecessor]
         prompts = list({prompt.text: prompt for prompt in prompts}.values())  # the app has one input image for a text
         self.prompts = [prompt.text for prompt in prompts]
         self.held_out_prompts = self.prompts
@@ -57,27 +66,37 @@ class Arena:
             self.held_out_prompts = [prompt.text for prompt in prompts if prompt.id in held_out_ids] or self.prompts
         self.comparison_prompts = self.held_out_prompts if len(self.held_out_prompts) >= MIN_COUNT else self.prompts
         """The prompts on which two models are compared: the held-out ones, or all if those are too few to tell."""
-        self._model_ids: dict[str, str] = {}
+        self.issued_tokens: deque[str] = deque(maxlen=MAX_OPEN_PAIRS)
         self._prefetched: deque[Pair] = deque()
         self._rng = secrets.SystemRandom()
         # In turns, because a comparison is as certain as the number of its prompts allows.
         self._comparison_order = cycle(self._rng.sample(self.comparison_prompts, len(self.comparison_prompts)))
 
-    def switch_model(self, name: str) -> None:
-        """Make a LoRA the `current_model`. Pairs then compare it with the base model, up to `NUM_BLIND_VOTES` votes."""
-        if name != self.current_model:
-            self.current_model = name
-            self._prefetched.clear()
+    @property
+    def is_blind_test(self) -> bool:
+        """Whether every pair compares `current_model` with its predecessor, because they have too few votes."""
+        if self.current_model.name == BASE:
+            return False
+        standing = self.compare_with_predecessor()
+        min_prompts = min(MIN_COUNT, len(self.comparison_prompts))
+        return standing is None or standing.votes < NUM_BLIND_VOTES or standing.prompts < min_prompts
 
-    def compare_with_base(self) -> Standing | None:
-        """Rate `current_model` by the votes between it and the base model. Returns None if there are none."""
-        variants = {variant.name: variant for variant in self.models.variants()}
-        base = self._get_model_id(variants[BASE])
-        current = self._get_model_id(variants[self.current_model])
-        votes = [vote for vote in self.votes.all() if {vote.left, vote.right} == {base, current}]
+    def list_new_votes(self) -> list[Vote]:
+        """Return the votes with a winner that `current_model` has not learned: for a LoRA, those on its own images."""
+        votes = [vote for vote in self.votes.all() if vote.has_winner]
+        if self.current_model.name == BASE:
+            return votes
+        current = self.models.compute_id(self.current_model)
+        return [vote for vote in votes if current in (vote.left, vote.right)]
+
+    def compare_with_predecessor(self) -> Standing | None:
+        """Rate `current_model` by the votes between it and its predecessor. Returns None if there are none."""
+        previous = self.models.compute_id(self.predecessor)
+        current = self.models.compute_id(self.current_model)
+        votes = [vote for vote in self.votes.all() if {vote.left, vote.right} == {previous, current}]
         if len(self.prompts) == 1:  # seeds then take the place of prompts, as in a run's evaluation
             votes = [replace(vote, prompt=vote.token) for vote in votes]
-        return next((standing for standing in compute_standings(votes, base) if standing.model == current), None)
+        return next((standing for standing in compute_standings(votes, previous) if standing.model == current), None)
 
     def next_pair(self, rater: str = "") -> Pair | None:
         """Get a pair without generating images.
@@ -100,7 +119,7 @@ class Arena:
     def prefetch(self) -> None:
         """Generate a pair in advance, unless enough are ready or the device is busy."""
         if len(self._prefetched) < NUM_PREFETCHED and not self.models.device_queue.busy:
-            with suppress(ConfigError):  # the next request fails too, and shows why
+            with suppress(ConfigError, Cancelled):  # the next request fails too, and shows why
                 self._prefetched.append(self.generate_pair())
 
     def generate_pair(self, on_status: StatusFn = ignore_status) -> Pair:
@@ -117,56 +136,35 @@ class Arena:
             RaftdiffError: see `generate_comparison`.
         """
         seeds = [self._rng.randrange(2**31) for _ in range(2)]
-        variants = {variant.name: variant for variant in self.models.variants()}
-        if self._needs_blind_votes():
+        if self.is_blind_test or (self.models.loras and self._rng.random() < TWO_MODEL_PROBABILITY):
             prompt = next(self._comparison_order)
-            tasks = [(variants[name], seeds[:1]) for name in (BASE, self.current_model)]
-        elif len(variants) > 1 and self._rng.random() < TWO_MODEL_PROBABILITY:
-            prompt = next(self._comparison_order)
-            tasks = [(model, seeds[:1]) for model in self._choose_models(list(variants.values()))]
+            tasks = [(model, seeds[:1]) for model in self._choose_models()]
         else:
             prompt = self._rng.choice(self.prompts)
-            tasks = [(variants[self.current_model], seeds)]
+            tasks = [(self.current_model, seeds)]
         loras = [name for model, _ in tasks for name, _ in model.weights]
         prompt = self.models.add_triggers(prompt, sorted(loras), self.prompts.index(prompt))
-        sides: list[tuple[ModelVariant, GeneratedImage]] = []
+        sides = []
         with self.models.device_queue.acquire(on_status):
             for index, (model, model_seeds) in enumerate(tasks):
                 progress = make_progress_callback(on_status, "the next pair", index, len(tasks))
                 images = self.models.generate(model, prompt, model_seeds, self.settings, progress=progress, cache=False)
-                sides += [(model, image) for image in images]
-        return self._issue(prompt, sides, self.settings)
+                model_id = self.models.compute_id(model)
+                for image in images:
+                    sides.append(PairSide(model=model_id, seed=image.sample.seed, scores=image.scores, png=image.png))
+        left, right = self._rng.sample(sides, 2)
+        pair = self.votes.issue(prompt, left, right, vars(self.settings))
+        self.issued_tokens.append(pair.token)
+        return pair
 
-    def add_pair(self, prompt: str, sides: Sides, settings: ImageSettings) -> None:
-        """Queue two existing images as the next pair."""
-        self._prefetched.appendleft(self._issue(prompt, sides, settings))
-
-    def _needs_blind_votes(self) -> bool:
-        if self.current_model == BASE:
-            return False
-        standing = self.compare_with_base()
-        min_prompts = min(MIN_COUNT, len(self.comparison_prompts))
-        return standing is None or standing.votes < NUM_BLIND_VOTES or standing.prompts < min_prompts
-
-    def _choose_models(self, variants: Sequence[ModelVariant]) -> tuple[ModelVariant, ModelVariant]:
-        """Choose the two models for which a vote has the highest expected information gain."""
-        model_ids = [self._get_model_id(variant) for variant in variants]
+    def _choose_models(self) -> tuple[ModelVariant, ModelVariant]:
+        """Choose the current LoRA and its predecessor, or else the models with the highest information gain."""
+        if self.current_model.name != BASE:
+            return self.predecessor, self.current_model
+        variants = self.models.variants()
+        model_ids = [self.models.compute_id(variant) for variant in variants]
         gain_MM = compute_information_gain(self.votes.all(), model_ids)
         matches = list(combinations(range(len(variants)), 2))
         self._rng.shuffle(matches)  # break ties randomly
         i, j = max(matches, key=lambda match: gain_MM[match])
         return variants[i], variants[j]
-
-    def _issue(self, prompt: str, sides: Sides, settings: ImageSettings) -> Pair:
-        """Store two images as a pair, in random order."""
-        pair_sides = []
-        for variant, image in self._rng.sample(sides, 2):
-            model_id = self._get_model_id(variant)
-            pair_sides.append(PairSide(model=model_id, seed=image.sample.seed, scores=image.scores, png=image.png))
-        left, right = pair_sides
-        return self.votes.issue(prompt, left, right, vars(settings))
-
-    def _get_model_id(self, variant: ModelVariant) -> str:
-        if variant.name not in self._model_ids:  # hashed once: the files may change after they were loaded
-            self._model_ids[variant.name] = self.models.compute_id(variant)
-        return self._model_ids[variant.name]

@@ -39,6 +39,7 @@ CREATE TABLE IF NOT EXISTS votes (
     PRIMARY KEY (token, rater)
 );
 """
+PAIR_QUERY = "SELECT prompt, left_model, right_model, left_scores, right_scores FROM pairs WHERE token = ?"
 EXPORT_SCHEMA = pa.schema(
     {
         "caption": pa.string(),
@@ -113,13 +114,7 @@ class VoteStore:
         self.path = path
         self.base = base
         self._database = Database(path, SCHEMA, "votes")
-        self._cache: tuple[int, tuple[Vote, ...]] = (0, ())  # the last row, and the votes up to it
-
-    def count_for_other_models(self) -> dict[str, int]:
-        """Return the number of votes that the file contains for each other base model."""
-        with self._database.transaction() as connection:
-            query = "SELECT base, count(*) FROM votes JOIN pairs USING (token) WHERE base != ? GROUP BY base"
-            return dict(connection.execute(query, (self.base,)).fetchall())
+        self._cache: dict[tuple[str, str, str], Vote | None] = {}  # None for votes on other base models
 
     def issue(self, prompt: str, left: PairSide, right: PairSide, settings: Mapping[str, object]) -> Pair:
         """Store a pair for voting, and delete the oldest pairs without a vote beyond `MAX_OPEN_PAIRS`.
@@ -154,15 +149,29 @@ class VoteStore:
         """
         with self._database.transaction() as connection:
             row = connection.execute(
-                "SELECT token, prompt, left_model, left_seed, left_scores, left_png, "
-                "right_model, right_seed, right_scores, right_png "
-                "FROM pairs JOIN votes USING (token) WHERE base = ? GROUP BY token HAVING sum(rater = ?) = 0 "
-                "ORDER BY count(*), issued DESC LIMIT 1",
+                "SELECT token FROM pairs JOIN votes USING (token) WHERE base = ? GROUP BY token "
+                "HAVING sum(rater = ?) = 0 ORDER BY count(*), issued DESC LIMIT 1",
                 (self.base, rater),
+            ).fetchone()
+        return self.find_open_pair(row[0], rater) if row else None
+
+    def find_open_pair(self, token: str, rater: str = "") -> Pair | None:
+        """Return the pair with this token, or None if it is unknown or the rater has voted on it."""
+        with self._database.transaction() as connection:
+            row = connection.execute(
+                "SELECT prompt, left_model, left_seed, left_scores, left_png, "
+                "right_model, right_seed, right_scores, right_png FROM pairs "
+                "WHERE token = ? AND base = ? AND token NOT IN (SELECT token FROM votes WHERE rater = ?)",
+                (token, self.base, rater),
             ).fetchone()
         if row is None:
             return None
-        return Pair(token=row[0], prompt=row[1], left=_parse_side(row[2:6]), right=_parse_side(row[6:]))
+        return Pair(token=token, prompt=row[0], left=_parse_side(row[1:5]), right=_parse_side(row[5:]))
+
+    def undo(self, token: str, rater: str = "") -> None:
+        """Delete a rater's vote on a pair, if there is one."""
+        with self._database.transaction() as connection:
+            connection.execute("DELETE FROM votes WHERE token = ? AND rater = ?", (token, rater))
 
     def record(self, token: str, choice: str, rater: str = "") -> Vote:
         """Store a vote. Repeating the same vote has no effect.
@@ -184,9 +193,7 @@ class VoteStore:
             raise InvalidVoteError(UNKNOWN_PAIR_MESSAGE)
         with self._database.transaction() as connection:
             connection.execute("BEGIN IMMEDIATE")  # so that nobody deletes the pair before its vote is stored
-            row = connection.execute(
-                "SELECT prompt, left_model, right_model, left_scores, right_scores FROM pairs WHERE token = ?", (token,)
-            ).fetchone()
+            row = connection.execute(PAIR_QUERY, (token,)).fetchone()
             if row is None:
                 raise InvalidVoteError(UNKNOWN_PAIR_MESSAGE)
             connection.execute("INSERT OR IGNORE INTO votes VALUES (?, ?, ?, ?)", (token, rater, choice, time.time()))
@@ -198,18 +205,13 @@ class VoteStore:
         return _parse_vote((*row, choice, token, rater))
 
     def all(self) -> list[Vote]:
-        """Return all votes, the oldest first. Votes never change, so only new ones are read from the file."""
-        last_rowid, votes = self._cache
+        """Return all votes, the oldest first. The rows of pairs are large, so each is read only once."""
         with self._database.transaction() as connection:
-            rows = connection.execute(
-                "SELECT votes.rowid, prompt, left_model, right_model, left_scores, right_scores, choice, token, rater "
-                "FROM votes JOIN pairs USING (token) WHERE base = ? AND votes.rowid > ? ORDER BY votes.rowid",
-                (self.base, last_rowid),
-            ).fetchall()
-        if rows:
-            votes += tuple(_parse_vote(row[1:]) for row in rows)
-            self._cache = rows[-1][0], votes  # a single assignment, for thread safety
-        return list(votes)
+            keys = connection.execute("SELECT choice, token, rater FROM votes ORDER BY rowid").fetchall()
+            for key in set(keys) - self._cache.keys():
+                row = connection.execute(f"{PAIR_QUERY} AND base = ?", (key[1], self.base)).fetchone()
+                self._cache[key] = _parse_vote((*row, *key)) if row else None
+        return [vote for key in keys if (vote := self._cache[key])]
 
     def export(self, path: Path) -> int:
         """Export the votes as a preference dataset, with the columns of Pick-a-Pic.

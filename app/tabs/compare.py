@@ -3,332 +3,305 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
 
 import gradio as gr
-from PIL import Image
 
-from raftdiff.app.arena.arena import Arena
 from raftdiff.app.comparison import (
     ComparisonRow,
     ComparisonSettings,
     create_archive,
     generate_comparison,
+    get_image_settings,
     parse_integers,
 )
 from raftdiff.app.device import Cancelled, SessionRequests
 from raftdiff.app.gallery import Gallery
-from raftdiff.app.models import LoraFile
-from raftdiff.app.runs import get_by_name
-from raftdiff.app.state import add_new_loras, build_image_reward, deduplicate_name
-from raftdiff.app.training.form import ConfigTemplates
+from raftdiff.app.grid import AXES, NONE, SEED, WEIGHT, generate_grid, plan_grid
+from raftdiff.app.models import BASE, GeneratedImage, ModelManager
+from raftdiff.app.runs import get_by_name, get_mtime
+from raftdiff.app.state import build_image_reward
+from raftdiff.app.training.form import split_lines
+from raftdiff.app.training.templates import ConfigTemplates
+from raftdiff.app.workspace import Workspace
 from raftdiff.config.loading import validate_settings
 from raftdiff.core.errors import ConfigError
 from raftdiff.storage.files import write_file
 
 from . import pages
-from .widgets import PRIVATE_EVENT, Updates, Value, create_html, progress_options
+from .gallery import GallerySection
+from .widgets import (
+    PRIVATE_EVENT,
+    Form,
+    Updates,
+    create_action,
+    create_html,
+    finish_action,
+    on_edit,
+    parse_link,
+    progress_options,
+)
 
-SLIDER_IMAGE_SIZE = 512  # pixels; smaller images are enlarged in the slider
 MAX_SLIDERS = 8
-# Expands the query string in the link box to a full URL and puts it in the address bar, so a reload keeps the settings.
-UPDATE_URL_JS = """(query) => {
-  if (!query.startsWith("?")) return query;
-  history.replaceState(null, "", location.pathname + query);
-  return location.origin + location.pathname + query;
+# Puts the settings in the address bar, to share them and to keep them after a reload.
+UPDATE_URL_JS = """(link) => {
+  if (link && document.body.dataset.tab === "compare") history.replaceState(null, "", link);
 }"""
-
-
-@dataclass(frozen=True, kw_only=True)
-class DisplayedComparison:
-    """The comparison that is currently displayed in a browser session."""
-
-    settings: ComparisonSettings
-    rows: list[ComparisonRow]
+HINT = "Every model starts from the same noise, so all differences come from the model."
 
 
 class CompareTab:
-    """The Compare tab.
+    """The Compare tab, with the grid and the gallery. `folder` takes its temporary downloads."""
 
-    Args:
-        arena: provides the models, and receives the pairs that users send to it.
-        defaults: the initial settings of the form.
-        folder: a temporary folder for downloads.
-        gallery: stores every generated image.
-        templates: lists the rewards to choose from.
-        uploads: whether to accept LoRA files from the browser.
-    """
-
-    def __init__(
-        self,
-        arena: Arena,
-        defaults: ComparisonSettings,
-        folder: Path,
-        gallery: Gallery,
-        templates: ConfigTemplates,
-        *,
-        uploads: bool,
-    ):
-        self.arena = arena
-        self.models = arena.models
-        self.defaults = defaults
-        self.folder = folder
-        self.gallery = gallery
+    def __init__(self, workspace: Workspace, templates: ConfigTemplates, gallery: Gallery, folder: Path):
+        self.workspace = workspace
         self.templates = templates
-        self.uploads = uploads
+        self.gallery = gallery
+        self.folder = folder
+        # For a reload, by base model: the settings that were generated last, and those that were edited since.
+        self._latest: dict[str, ComparisonSettings] = {}
+        self._drafts: dict[str, ComparisonSettings] = {}
 
     # -- layout ---------------------------------------------------------------------------------------------------
 
-    def build(self, page: gr.Blocks, tab: gr.Tab) -> None:
+    def build(self, page: gr.Blocks, opener: gr.Button) -> None:
         """Add the tab's components and events to the page."""
         with gr.Row():
             with gr.Column(scale=1, min_width=300):
                 self._build_form()
-            with gr.Column(scale=2, min_width=320):
-                self._build_results()
+            with gr.Column(scale=2, min_width=320, elem_id="rd-results"):
+                self.status = create_html(id="rd-compare-status")
+                self.results = create_html(id="rd-board")
+                self.download = gr.DownloadButton("Download images and settings", visible=False, elem_id="rd-archive")
+        with gr.Accordion("Gallery of earlier images", open=False, elem_id="rd-gallery-section") as accordion:
+            GallerySection(self.gallery, self.workspace).build(accordion)
+        self.link = gr.Textbox(visible=False)
+        self.shown_model = gr.State(None)
         self.requests = SessionRequests(page)
-        selectors = [self.row, self.left, self.right]
-        pair_inputs = [self.comparison, *selectors]
-        outputs = [self.status, self.results, self.comparison, self.link, self.download, *selectors, self.details]
+        form = {*self.fields, self.shown_model}
+        outputs = [self.status, self.results, self.link, self.download]
         options = progress_options(self.status)
 
-        triggers = [self.generate_button.click, self.prompts.submit]
-        triggers.extend(weight.release for weight in self.weights.values())
-        generated = gr.on(triggers, self._generate, self.inputs, outputs, trigger_mode="always_last", **options)
-        reward_added = self.score_button.click(self._add_reward, self.reward, self.status, **options)
-        rescored = reward_added.success(self._generate, self.inputs, outputs, **options)
-        for event in (generated, rescored):
-            event.then(None, self.link, self.link, js=UPDATE_URL_JS)
-            event.then(self._update_slider, pair_inputs, self.slider, **PRIVATE_EVENT)
-        self.cancel_button.click(self.requests.stop, None, None, **PRIVATE_EVENT)
-
-        gr.on([box.input for box in selectors], self._update_slider, pair_inputs, self.slider, **PRIVATE_EVENT)
-        self.send_button.click(self._send_to_arena, pair_inputs, self.send_status, **PRIVATE_EVENT)
-        uploaded = self.file.upload(self._add_file, [self.file, self.loras], [self.loras, self.status], **PRIVATE_EVENT)
-        uploaded.then(lambda: None, None, self.file, **PRIVATE_EVENT)  # clear the upload box
-        tab.select(self._list_loras, None, self.loras, **PRIVATE_EVENT)
-        page.load(self._restore_from_url, None, [*self.inputs, self.status], **PRIVATE_EVENT)
+        # The form is filled in by an event of its own, because each step of a generator would reset it.
+        self.pending = gr.State(None)
+        opened = opener.click(
+            self._open,
+            [self.link, self.loras, self.shown_model, self.lora_names],
+            [*form, *outputs, self.pending],
+            js="(_, loras) => [location.search, loras, null, null]",
+            trigger_mode="always_last",
+            **options,
+        )
+        triggers = [self.generate_button.click, self.prompts.submit, *(weight.release for weight in self.weights)]
+        reward_added = self.reward.select(self._add_reward, self.reward, self.rank_by, **options)
+        for event in (
+            opened.success(self._generate, self.pending, outputs, **options),
+            gr.on(triggers, self._submit, form, outputs, trigger_mode="always_last", **options),
+            reward_added.success(self._submit, form, outputs, **options),
+            self.grid_button.click(self._generate_grid, {*form, *self.axes}, outputs, **options),
+        ):
+            event.success(None, self.link, None, js=UPDATE_URL_JS)
+            finish_action(event)
+        finish_action(self.cancel_button.click(self.requests.stop, None, None, **PRIVATE_EVENT))
+        edits = [on_edit(field) for field in self.fields if not isinstance(field, gr.State)]
+        gr.on(edits, self._save, form, None, trigger_mode="always_last", **PRIVATE_EVENT)
+        self.file.upload(self._add_file, [self.file, self.loras], [*form, self.file, self.status], **PRIVATE_EVENT)
 
     def _build_form(self) -> None:
-        defaults = self.defaults
-        models = self.models
-        self.prompts = gr.Textbox(
-            label="Prompts, one per line",
-            value="\n".join(defaults.prompts),
-            lines=2,
-            max_lines=8,
-            elem_id="rd-prompts",
-            max_length=20_000,
-        )
-        self.seeds = gr.Textbox(label="Seeds", value="0, 1", elem_id="rd-seeds", max_length=200)
-        self.steps = gr.Slider(1, 150, defaults.steps, step=1, label="Steps", elem_id="rd-steps")
-        names = list(models.loras)
-        self.loras = gr.CheckboxGroup(
-            names,
-            value=list(defaults.loras),
-            label="LoRAs to compare with the base model",
-            visible=bool(names),
-            elem_id="rd-loras",
-        )
-        with gr.Accordion("Upload a LoRA", open=False, visible=self.uploads, elem_id="rd-add-lora"):
-            self.file = gr.File(label="Drop a .safetensors file here", file_types=[".safetensors"], height=150)
-        with gr.Accordion("Mix LoRAs", open=False, visible=bool(names), elem_id="rd-mix"):
-            self.weights = {
-                name: gr.Slider(-1, 2, 0, step=0.05, label=name, elem_id=f"rd-weight-{i}")
-                for i, name in enumerate(names[:MAX_SLIDERS])
-            }
-        with gr.Accordion("Advanced settings", open=False, elem_id="rd-more"):
-            guidance = models.guidance.default if defaults.guidance is None else defaults.guidance
-            self.guidance = gr.Slider(
-                1, 20, guidance, step=0.1, label="Guidance scale (1 = no guidance)", visible=models.guidance.exists
-            )
-            with gr.Row():
-                self.width = gr.Number(
-                    defaults.width, label="Width", precision=0, step=models.size_multiple, min_width=100
-                )
-                self.height = gr.Number(
-                    defaults.height, label="Height", precision=0, step=models.size_multiple, min_width=100
-                )
-            rewards = models.reward_names
-            with gr.Column(visible=bool(rewards)):
-                self.best_of = gr.Slider(1, 16, 1, step=1, label="Best of N", elem_id="rd-best-of")
-                self.rank_by = gr.Dropdown(rewards, value=next(iter(rewards), None), label="Rank by")
-        with gr.Accordion("Score with another reward", open=False, elem_id="rd-score-with"):
-            labels = [
-                label
-                for label, reward in self.templates.rewards().items()
-                if not (reward.uses_run_references or reward.uses_run_votes)
-            ]
-            self.reward = gr.Dropdown(labels, label="Reward", elem_id="rd-reward")
-            self.score_button = gr.Button("Score images", elem_id="rd-score")
+        """Add the components. `_fill_form` gives them their values."""
+        self.prompts = gr.Textbox(label="Prompts, one per line", lines=2, elem_id="rd-prompts", max_length=20_000)
+        self.seeds = gr.Textbox(label="Seeds", elem_id="rd-seeds", max_length=200)
+        self.loras = gr.CheckboxGroup([], label="LoRAs to compare with the base model", elem_id="rd-loras")
+        self.lora_names = gr.State([])  # in the order of the sliders
         with gr.Row():
-            self.generate_button = gr.Button("Generate", variant="primary", elem_id="rd-draw", min_width=120)
-            self.cancel_button = gr.Button("Cancel", elem_id="rd-cancel", min_width=100)
-        self.inputs = [
-            self.prompts,
-            self.seeds,
-            self.steps,
-            self.loras,
-            self.guidance,
-            self.width,
-            self.height,
-            self.best_of,
-            self.rank_by,
-            *self.weights.values(),
-        ]
-
-    def _build_results(self) -> None:
-        placeholder = pages.render_placeholder(
-            "No images yet",
-            "Enter a prompt, choose LoRAs, and click Generate. Every model starts from the same noise, so all "
-            "differences come from the model.",
-        )
-        self.status = create_html(id="rd-compare-status")
-        self.results = create_html(placeholder, id="rd-board")
-        with gr.Column(visible=False) as self.details:
-            self.row = gr.Dropdown([], label="Compare in detail", elem_id="rd-row")
+            self.generate_button = create_action("Generate", id="rd-draw", variant="primary")
+            self.cancel_button = create_action("Cancel", id="rd-cancel")
+        with gr.Accordion("LoRA strength", open=False, elem_id="rd-mix"):
+            create_html(pages.render_status("Adds an image with these strengths. Several LoRAs mix."), id="rd-mix-hint")
+            self.weights = [gr.Slider(-2, 2, 0, step=0.05, elem_id=f"rd-weight-{i}") for i in range(MAX_SLIDERS)]
+        with gr.Accordion("Grid for the first prompt and LoRA", open=False, elem_id="rd-grid"):
+            self.axes = [
+                gr.Dropdown(list(AXES), value=WEIGHT, label="Columns", elem_id="rd-x"),
+                gr.Textbox("0, 0.5, 1, 1.5", label="Column values", elem_id="rd-xs", max_length=200),
+                gr.Dropdown([NONE, *AXES], value=SEED, label="Rows", elem_id="rd-y"),
+                gr.Textbox("0-2", label="Row values", elem_id="rd-ys", max_length=200),
+            ]
+            self.grid_button = create_action("Generate grid", id="rd-grid-draw")
+        with gr.Accordion("Upload a LoRA", open=False, visible=self.workspace.config.can_train, elem_id="rd-add-lora"):
+            self.file = gr.File(label="Drop a .safetensors file here", file_types=[".safetensors"], height=150)
+        with gr.Accordion("Advanced settings", open=False, elem_id="rd-more"):
+            self.steps = gr.Slider(1, 150, step=1, label="Steps", elem_id="rd-steps")
+            self.guidance = gr.Slider(1, 20, step=0.1, label="Guidance scale (1 = no guidance)")
             with gr.Row():
-                self.left = gr.Dropdown([], label="Left", min_width=100, elem_id="rd-slider-left")
-                self.right = gr.Dropdown([], label="Right", min_width=100, elem_id="rd-slider-right")
-            self.slider = gr.ImageSlider(
-                label="Drag to compare",
-                interactive=False,
-                format="png",
-                max_height=520,
-                elem_id="rd-slider",
-                buttons=["fullscreen"],
-            )
-            self.send_button = gr.Button("Send this pair to the Arena", elem_id="rd-send")
-            self.send_status = create_html(id="rd-sent")
-            self.link = gr.Textbox(
-                label="Link to these settings", interactive=False, buttons=["copy"], max_lines=3, elem_id="rd-link"
-            )
-            self.download = gr.DownloadButton("Download images and settings", elem_id="rd-download")
-        self.comparison = gr.State(None)
+                self.width = gr.Number(label="Width", precision=0, min_width=100)
+                self.height = gr.Number(label="Height", precision=0, min_width=100)
+            rewards = list(self.templates.list_rewards(self.workspace.model))
+            self.reward = gr.Dropdown(rewards, value=None, label="Score with another reward", elem_id="rd-reward")
+            self.best_of = gr.Slider(1, 16, 1, step=1, label="Best of N", elem_id="rd-best-of")
+            self.rank_by = gr.Dropdown([], label="Rank by")
+        self.fields = [self.prompts, self.seeds, self.loras, self.lora_names, *self.weights]
+        self.fields += [self.steps, self.guidance, self.width, self.height, self.best_of, self.rank_by]
 
-    # -- events ---------------------------------------------------------------------------------------------------
+    # -- the form -------------------------------------------------------------------------------------------------
 
-    def _read_form(self, values: Sequence[Value]) -> ComparisonSettings:
-        form = dict(zip(self.inputs, values, strict=True))
+    def _open(self, link: str, selected: list[str], shown_model: str | None, shown_loras: list[str]) -> Updates:
+        """Fill in the form for the run or the settings in the link. Without either, tick the LoRAs that are new."""
+        workspace = self.workspace
+        run_name = parse_link(link).get("run")
+        run = workspace.runs.open(run_name) if run_name else None
+        if run:
+            workspace.select(run.config)
+        models = workspace.refresh().models
+        settings = ComparisonSettings.from_query(link.removeprefix("?"))
+        if run and run.lora:
+            _, rows = run.list_samples_by_round()
+            prompts = tuple(text[:1000] for text, _ in rows[:1]) or workspace.defaults.prompts
+            changes = {"prompts": prompts, "loras": (models.find_lora_name(run.lora),)}
+            settings = workspace.defaults.model_copy(update=changes | asdict(get_image_settings(run.config)))
+        if settings is None and shown_model == models.model.path:
+            new_loras = [name for name in models.loras if name not in shown_loras]
+            return {self.pending: None, **(self._list_loras(models, new_loras + selected, {}) if new_loras else {})}
+
+        latest = self._latest.get(models.model.path)
+        draft = self._drafts.get(models.model.path) if not run and settings in (None, latest) else None
+        if settings is None:
+            newest = sorted(models.loras, key=lambda name: -get_mtime(models.loras[name].path))
+            settings = draft = (draft or workspace.defaults).model_copy(update={"loras": tuple(newest[:3]), "mix": {}})
+        # Any site can link to settings, so those that the user has not generated before wait for a click.
+        pending = settings if run or settings == latest else None
+        return self._fill_form(models, draft or settings) | {
+            self.pending: pending,
+            self.results: "" if pending else pages.render_placeholder("Click Generate", HINT),
+        }
+
+    def _fill_form(self, models: ModelManager, settings: ComparisonSettings) -> Updates:
+        rewards = models.reward_names
+        rank_by = settings.rank_by if settings.rank_by in rewards else next(iter(rewards), None)
+        guidance = settings.guidance or models.guidance.default
+        missing = sorted({*settings.loras, *settings.mix} - models.loras.keys())
+        return self._list_loras(models, settings.loras, settings.mix) | {
+            self.shown_model: models.model.path,
+            self.status: pages.render_status(f"This model has no LoRA {missing[0]}.", "error") if missing else "",
+            self.prompts: "\n".join(settings.prompts),
+            self.seeds: ", ".join(map(str, settings.seeds)),
+            self.steps: settings.steps,
+            self.guidance: gr.Slider(value=guidance, visible=models.guidance.exists),
+            self.width: settings.width,
+            self.height: settings.height,
+            self.best_of: settings.best_of,
+            self.rank_by: gr.Dropdown(rewards, value=rank_by),
+        }
+
+    def _list_loras(self, models: ModelManager, selected: Sequence[str], mix: Mapping[str, float]) -> Updates:
+        """List the LoRAs. Those in use come first, so that they get a slider."""
+        names = [name for name in dict.fromkeys([*selected, *mix, *models.loras]) if name in models.loras]
+        ticked = [name for name in names if name in selected]
+        updates: Updates = {slider: gr.Slider(value=0, visible=False) for slider in self.weights}
+        for slider, name in zip(self.weights, names, strict=False):
+            updates[slider] = gr.Slider(value=mix.get(name, 0), label=name, visible=True)
+        choices = gr.CheckboxGroup(names, value=ticked, visible=bool(names))
+        return updates | {self.lora_names: names, self.loras: choices}
+
+    def _save(self, form: Form) -> None:
+        with suppress(ConfigError):  # Generate reports it
+            self._drafts[form[self.shown_model]] = self._read_form(form)
+
+    def _read_form(self, form: Form) -> ComparisonSettings:
+        if form[self.shown_model] != self.workspace.model.path:
+            raise ConfigError("the model has changed; open Compare again")
+        sliders = zip(form[self.lora_names], self.weights, strict=False)
         fields: dict[str, object] = {
-            "prompts": [line.strip() for line in form[self.prompts].splitlines() if line.strip()] or [""],
+            "prompts": split_lines(form[self.prompts]) or [""],
             "seeds": parse_integers(form[self.seeds] or "0", "seeds"),
             "steps": form[self.steps],
             "loras": form[self.loras] or [],
-            "mix": {name: form[slider] for name, slider in self.weights.items() if form[slider]},
-            "guidance": form[self.guidance] if self.models.guidance.exists else None,
+            "mix": {name: form[slider] for name, slider in sliders if form[slider]},
+            "guidance": form[self.guidance] if self.workspace.has_guidance else None,
             "width": form[self.width] or None,
             "height": form[self.height] or None,
         }
-        if self.models.rewards and form[self.best_of] > 1:
+        if form[self.best_of] > 1:
             fields |= {"best_of": form[self.best_of], "rank_by": form[self.rank_by]}
         return validate_settings(ComparisonSettings, fields, where="settings")
 
-    def _generate(self, request: gr.Request, *values: Value) -> Iterator[Updates]:
-        settings = self._read_form(values)
-        on_status = self.requests.start(request)
-        rows: list[ComparisonRow] = []
-        yield {self.status: ""}
-        try:
-            for rows in generate_comparison(settings, self.models, on_status):
-                yield {self.results: pages.render("board", rows=rows, best_of=settings.best_of)}
-        except Cancelled:
-            yield {self.status: pages.render_status("Canceled. Completed images are shown below.")}
-        else:
-            yield self._show_results(DisplayedComparison(settings=settings, rows=rows), request.session_hash)
-
-    def _show_results(self, comparison: DisplayedComparison, session: str | None) -> Updates:
-        # Each session has one archive. The client chooses the session id, so it is hashed before use in a path.
-        session_folder = hashlib.sha256(str(session).encode()).hexdigest()[:16]
-        download = self.folder / session_folder / "raftdiff-images.zip"
-        write_file(download, create_archive(comparison.settings, comparison.rows, self.models.model.path))
-        images = []
-        row_choices = []
-        for index, row in enumerate(comparison.rows):
-            row_choices.append((f"{row.prompt[:80]} · seed {row.seed}", index))
-            for name, image in row.images.items():
-                images.append((name, comparison.settings.for_image(row.prompt, row.seed, name), image))
-        self.gallery.add(images)
-        names = list(comparison.rows[0].images)
-        return {
-            self.status: pages.render_status(
-                f"Generated {len(images)} images. All models used the same seeds.", "done"
-            ),
-            self.comparison: comparison,
-            self.link: "?" + comparison.settings.to_query(),
-            self.download: gr.DownloadButton(value=str(download)),
-            self.details: gr.Column(visible=True),
-            self.row: gr.Dropdown(row_choices, value=0),
-            self.left: gr.Dropdown(names, value=names[0]),
-            self.right: gr.Dropdown(names, value=names[-1]),
-        }
-
-    def _add_reward(self, label: str, request: gr.Request) -> str:
+    def _add_reward(self, name: str, request: gr.Request) -> gr.Dropdown:
         """Load a reward. The event that follows generates the comparison again, from the images in the cache."""
-        config = get_by_name("reward", label, self.templates.rewards())
-        if config.reported_name not in self.models.reward_names:
-            with self.models.device_queue.acquire(self.requests.start(request)):
-                self.models.add_reward(build_image_reward(config, str(self.models.pipeline.device)))
-        return pages.render_status(f"Scoring with {label}")
-
-    def _send_to_arena(self, comparison: DisplayedComparison | None, row: int, left: str, right: str) -> str:
-        """Queue the two images in the slider for voting."""
-        if comparison is None or left == right or not {left, right} <= comparison.rows[row].images.keys():
-            raise ConfigError("Choose two different models first")
-        selected = comparison.rows[row]
-        models = {model.name: model for model in comparison.settings.variants}
-        sides = [(models[name], selected.images[name]) for name in (left, right)]
-        self.arena.add_pair(selected.prompt, sides, comparison.settings.image_settings)
-        return pages.render_status("The Arena shows this pair next, unlabeled and in random order.", "done")
-
-    def _list_loras(self) -> gr.CheckboxGroup:
-        add_new_loras(self.templates.runs, self.models)
-        return gr.CheckboxGroup(list(self.models.loras), visible=bool(self.models.loras))
+        models = self.workspace.load().models
+        config = get_by_name("reward", name, self.templates.list_rewards(models.model))
+        if name not in models.reward_names:
+            with models.device_queue.acquire(self.requests.start(request)):
+                models.add_reward(build_image_reward(config, self.workspace.device))
+        return gr.Dropdown(models.reward_names)
 
     def _add_file(self, path: str | None, selected: list[str]) -> Updates:
         if path is None:
             raise ConfigError("no file was uploaded")
-        lora = deduplicate_name(LoraFile(name=Path(path).stem, path=Path(path)), self.models.loras)
-        self.models.add_lora(lora)
-        return {
-            self.loras: gr.CheckboxGroup(list(self.models.loras), value=[*selected, lora.name], visible=True),
-            self.status: pages.render_status(f"Added {lora.name}. It is available until the app stops.", "done"),
+        name = self.workspace.add_upload(Path(path))
+        return self._list_loras(self.workspace.load().models, [*selected, name], {}) | {
+            self.file: None,
+            self.status: pages.render_status(f"Added {name}, until the app stops or the model changes.", "done"),
         }
 
-    def _update_slider(
-        self, comparison: DisplayedComparison | None, row: int, left: str, right: str
-    ) -> tuple[Image.Image, Image.Image] | None:
-        if comparison is None or not {left, right} <= comparison.rows[row].images.keys():
-            return gr.skip()
-        images = comparison.rows[row].images
-        return _upscale(images[left].image), _upscale(images[right].image)
+    # -- images ---------------------------------------------------------------------------------------------------
 
-    def _restore_from_url(self, request: gr.Request) -> Updates:
-        """Fill in the form from the link that was opened."""
-        settings = ComparisonSettings.from_query(str(request.query_params))
+    def _submit(self, form: Form, request: gr.Request) -> Iterator[Updates]:
+        yield from self._generate(self._read_form(form), request)
+
+    def _generate(self, settings: ComparisonSettings | None, request: gr.Request) -> Iterator[Updates]:
         if settings is None:
-            return {self.status: gr.skip()}
-        settings.check(self.models)
-        return {
-            self.prompts: "\n".join(settings.prompts),
-            self.seeds: ", ".join(map(str, settings.seeds)),
-            self.steps: settings.steps,
-            self.loras: list(settings.loras),
-            self.guidance: settings.guidance or self.models.guidance.default,
-            self.width: settings.width,
-            self.height: settings.height,
-            self.best_of: settings.best_of,
-            self.rank_by: settings.rank_by or gr.skip(),
-            **{slider: settings.mix.get(name, 0) for name, slider in self.weights.items()},
-            self.status: pages.render_status("Restored the settings from the link. Click Generate."),
+            yield {self.link: ""}
+            return
+        models = self.workspace.load().models
+        on_status = self.requests.start(request)
+        rows: list[ComparisonRow] = []
+        yield {self.status: ""}
+        try:
+            for rows in generate_comparison(settings, models, on_status):
+                yield {self.results: pages.render("board", rows=rows, best_of=settings.best_of)}
+        except Cancelled:
+            yield {self.status: pages.render_status("Canceled. Completed images are shown below.")}
+            return
+        if settings != self._latest.get(models.model.path):
+            self._latest[models.model.path] = self._drafts[models.model.path] = settings
+        # Each session has one archive. The client chooses the session id, so it is hashed before use in a path.
+        session_folder = hashlib.sha256(str(request.session_hash).encode()).hexdigest()[:16]
+        download = self.folder / session_folder / "raftdiff-images.zip"
+        write_file(download, create_archive(settings, rows, models.model.path))
+        images = []
+        for row in rows:
+            for name, image in row.images.items():
+                images.append((name, settings.for_image(row.prompt, row.seed, name), image))
+        self.gallery.add(images)
+        yield {
+            self.status: pages.render_status(f"Generated {len(images)} images. Click one to zoom.", "done"),
+            self.link: "?" + settings.to_query(),
+            self.download: gr.DownloadButton(value=str(download), visible=True),
         }
 
-
-def _upscale(image: Image.Image) -> Image.Image:
-    """Upscale a small image by an integer factor, with nearest-neighbor sampling."""
-    factor = SLIDER_IMAGE_SIZE // max(image.size)
-    if factor < 2:
-        return image
-    return image.resize((image.width * factor, image.height * factor), Image.Resampling.NEAREST)
+    def _generate_grid(self, form: Form, request: gr.Request) -> Iterator[Updates]:
+        settings = self._read_form(form)
+        models = self.workspace.load().models
+        x, x_values, y, y_values = (form[field] for field in self.axes)
+        grid = plan_grid(models, settings, (x, x_values), (y, y_values))
+        [prompt] = {cell.prompts[0] for cells in grid.values() for cell in cells.values()}  # with its triggers
+        rows: dict[str, dict[str, GeneratedImage]] = {}
+        yield {self.status: ""}
+        try:
+            for rows in generate_grid(grid, models, self.requests.start(request)):
+                yield {self.results: pages.render("grid", prompt=prompt, rows=rows)}
+        except Cancelled:
+            yield {self.status: pages.render_status("Canceled. Completed rows are shown below.")}
+            return
+        images = []
+        for row, cells in grid.items():
+            for column, cell in cells.items():
+                model = ", ".join(f"{lora} x {weight:g}" for lora, weight in cell.variants[-1].weights) or BASE
+                images.append((model, cell, rows[row][column]))
+        self.gallery.add(images)
+        yield {
+            self.status: pages.render_status(f"Generated {len(images)} images.", "done"),
+            self.download: gr.DownloadButton(visible=False),
+        }

@@ -1,4 +1,4 @@
-"""The Gallery tab: browse generated images and their settings."""
+"""The gallery in the Compare tab: browse generated images and their settings."""
 
 from __future__ import annotations
 
@@ -6,37 +6,28 @@ import gradio as gr
 
 from raftdiff.app.comparison import ComparisonSettings
 from raftdiff.app.gallery import Gallery
-from raftdiff.app.models import ModelManager
+from raftdiff.app.workspace import Workspace
 from raftdiff.core.errors import RaftdiffError
 
 from . import pages
-from .widgets import PRIVATE_EVENT, create_html
+from .widgets import PRIVATE_EVENT, SELECT_JS, create_html, get_event_value
 
 PAGE_SIZE = 60  # images to show at first, and to add each time
-SELECT_IMAGE_JS = """element.addEventListener("click", (event) => {
-  const button = event.target.closest("[data-id]");
-  if (button) trigger("select", {id: button.dataset.id});
-});"""
 
 
-class GalleryTab:
-    """The Gallery tab.
+class GallerySection:
+    """The stored images, and the details of the selected one."""
 
-    Args:
-        gallery: the stored images.
-        models: the app's models, which determine whether an image's settings can be restored.
-    """
-
-    def __init__(self, gallery: Gallery, models: ModelManager):
+    def __init__(self, gallery: Gallery, workspace: Workspace):
         self.gallery = gallery
-        self.models = models
+        self.workspace = workspace
 
-    def build(self, tab: gr.Tab) -> None:
-        """Add the tab's components and events to the page."""
+    def build(self, accordion: gr.Accordion) -> None:
+        """Add the components, which are refreshed when `accordion` opens."""
         favorites_only = gr.Checkbox(label="Favorites only", elem_id="rd-only-favorites")
         with gr.Row():
             with gr.Column(scale=2, min_width=300):
-                images = create_html(id="rd-gallery", js_on_load=SELECT_IMAGE_JS)
+                images = create_html(id="rd-gallery", js_on_load=SELECT_JS)
                 more = gr.Button("Show more", elem_id="rd-more-images")
             with gr.Column(scale=1, min_width=260):
                 details = create_html(id="rd-gallery-image")
@@ -47,7 +38,7 @@ class GalleryTab:
         limit = gr.State(PAGE_SIZE)
         inputs = [selected_id, favorites_only, limit]
         outputs = [images, details, selected_id]
-        gr.on([tab.select, favorites_only.input], self._refresh, inputs, outputs, **PRIVATE_EVENT)
+        gr.on([accordion.expand, favorites_only.input], self._refresh, inputs, outputs, **PRIVATE_EVENT)
         for event in (
             images.select(_get_clicked_id, None, selected_id, **PRIVATE_EVENT),
             more.click(lambda limit: limit + PAGE_SIZE, limit, limit, **PRIVATE_EVENT),
@@ -71,15 +62,11 @@ class GalleryTab:
         image, png = self.gallery.open(selected_id)
         try:
             if settings := ComparisonSettings.from_query(image.query):
-                settings.check(self.models)
+                settings.check(self.workspace.load().models)
         except RaftdiffError as error:  # such as a LoRA that this app has not loaded
-            return pages.render_gallery_image(image, png, problem=str(error))
-        return pages.render_gallery_image(image, png)
+            return pages.render("gallery_image", image=image, png=png, problem=str(error))
+        return pages.render("gallery_image", image=image, png=png, problem=None)
 
 
-def _get_clicked_id(event: gr.EventData) -> str | None:
-    """Return the id of the clicked image, or None if the event has none."""
-    try:
-        return str(event.id)
-    except (AttributeError, TypeError):
-        return None
+def _get_clicked_id(event: gr.EventData) -> str:
+    return get_event_value(event, "id")

@@ -1,6 +1,53 @@
-() => {
-  // Arrow keys vote in the arena. They click the visible buttons, so keyboard and mouse do the same.
-  const keys = {ArrowLeft: "rd-left", ArrowRight: "rd-right", ArrowUp: "rd-tie", ArrowDown: "rd-bad"};
+(firstTab) => {
+  // The URL says what the page shows, so that links, the back button and a reload all work alike.
+  function showTab() {
+    const params = new URLSearchParams(location.search);
+    let tab = params.has("prompt") ? "compare" : params.get("tab");
+    if (!document.getElementById(`rd-tab-${tab}`)) {
+      tab = firstTab;
+      history.replaceState(null, "", `?tab=${tab}`);
+    }
+    document.body.dataset.tab = tab;
+    for (const link of document.querySelectorAll("#rd-tabs a")) link.ariaCurrent = link.dataset.tab === tab;
+    document.querySelector(`#rd-tab-${tab} .rd-opener`).click();
+  }
+
+  function navigate(link) {
+    if (link !== location.search) history.pushState(null, "", link);
+    showTab();
+    scrollTo(0, 0);
+  }
+
+  function finishAction(link) {
+    for (const button of document.querySelectorAll(".rd-action[aria-busy]")) button.ariaBusy = null;
+    if (link) navigate(link);
+  }
+
+  // Images side by side zoom together, into the point under the pointer.
+  function pan(event) {
+    const frame = event.target.closest?.(".zoom");
+    if (!frame) return null;
+    const box = frame.getBoundingClientRect();
+    const group = frame.closest(".sides, .cells");
+    const [x, y] = [(event.clientX - box.left) / box.width, (event.clientY - box.top) / box.height];
+    group.style.setProperty("--origin", `${100 * x}% ${100 * y}%`);
+    return group;
+  }
+
+  document.addEventListener("click", (event) => {
+    pan(event)?.classList.toggle("zoomed");
+    const button = event.target.closest(".rd-action");
+    if (button?.ariaBusy) event.stopPropagation();
+    else if (button) button.ariaBusy = true;
+    const link = event.target.closest(".rd a[href^='?']");
+    if (link && !event.ctrlKey && !event.metaKey) {
+      event.preventDefault();
+      navigate(link.getAttribute("href"));
+    }
+  }, true);
+
+  // Keys click the visible buttons of the Vote tab, so keyboard and mouse do the same.
+  const keys = {ArrowLeft: "rd-left", ArrowRight: "rd-right", ArrowUp: "rd-tie", ArrowDown: "rd-bad", Backspace: "rd-undo"};
   document.addEventListener("keydown", (event) => {
     const writing = event.target.closest("input, textarea, select, [contenteditable]");
     const button = document.getElementById(keys[event.key]);
@@ -10,4 +57,10 @@
     event.stopPropagation();
     button.click();
   }, true);
+
+  document.addEventListener("pointermove", pan);
+  addEventListener("popstate", showTab);
+  setInterval(() => document.querySelector("[data-tab=lora] #rd-tab-lora .rd-opener")?.click(), 2000);
+  window.raftdiff = {finishAction};
+  showTab();
 }

@@ -1,4 +1,4 @@
-"""Plan runs for the Train tab.
+"""Plan runs for the start page.
 
 `plan_run` is called in a worker process. It patches torch while it traces a model, which would break the app's threads
 that generate images, and a probe's models and memory statistics must not mix with the app's.

@@ -13,11 +13,14 @@ from threading import Lock
 
 from raftdiff.config.schema import ReferencesConfig
 from raftdiff.core.errors import ConfigError, DataError
-from raftdiff.data.image_folders import CAPTION_EXTENSIONS
+from raftdiff.data.image_folders import CAPTION_EXTENSIONS, iter_image_rows
+from raftdiff.data.images import decode_image
 from raftdiff.data.references import load_references
+from raftdiff.reporting.images import SampleView, embed_image
 from raftdiff.storage.files import publish_folder, remove, wrap_os_errors
 
 EXAMPLES_DIR = ".examples"  # next to the run folders
+THUMBNAIL_SIDE = 192  # pixels
 MIN_AGE_S = 7 * 24 * 3600  # time to try a run again that failed before it saved its configuration
 
 
@@ -103,6 +106,16 @@ class ExampleUploads:
         return folder
 
 
+def view_examples(folder: Path) -> list[tuple[SampleView, str]]:
+    """Return a thumbnail of each image in a folder, with the caption that a run would read."""
+    views = []
+    for row in iter_image_rows(folder, class_folders=False):
+        image = decode_image(row.where, Path(str(row.values["file_name"])))
+        image.thumbnail((THUMBNAIL_SIDE, THUMBNAIL_SIDE))
+        views.append((embed_image(image), " / ".join(row.captions)))
+    return views
+
+
 def _check_captions_are_unambiguous(files: Sequence[str]) -> None:
     """Reject equal file names that have a caption, because uploads lose the folders that tell them apart."""
     paths = [Path(file) for file in files]
@@ -127,4 +140,4 @@ def _check_folders(folders: dict[str, Path]) -> None:
         message = str(error)
         for folder in folders.values():
             message = message.replace(f"{folder}{os.sep}", "").replace(str(folder), "the upload")
-        raise DataError(message) from None
+        raise DataError(message.removeprefix("references.path: ")) from None

@@ -3,7 +3,9 @@
     runs/.training/
       cuda-0                 the name and PID of the last run on this device
       demo/run.yaml          the run's configuration
-      demo/waiting           exists while the run is queued; the oldest starts next
+      demo/waiting           exists while the run is queued; the oldest starts next. It may hold a new number of rounds
+      demo/started           the same file, once the run has left the queue
+      demo/stage.json        what its process is doing
       demo/stop              asks its process to stop
       demo/output.txt        the process's stdout and stderr
 
@@ -29,19 +31,23 @@ import psutil
 import torch
 from filelock import BaseFileLock, FileLock
 
-from raftdiff.app.runs import RunIndex
+from raftdiff.app.runs import RunIndex, get_mtime
 from raftdiff.config.loading import dump_config
 from raftdiff.config.schema import RunConfig, check_folder_name
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.layout import RunPaths
+from raftdiff.reporting.display import STAGE_FILE_ENV, Stage
 from raftdiff.runtime.interrupts import STOP_FILE_ENV
-from raftdiff.storage.files import remove, write_file
+from raftdiff.storage.files import write_file
+from raftdiff.storage.lock import is_locked
 from raftdiff.storage.metrics import is_finished
 
 logger = logging.getLogger(__name__)
 
 POLL_INTERVAL_S = 1.0  # between checks for a free device
 MAX_OUTPUT_LENGTH = 4_000  # characters of a process's output to show
+
+Status = Literal["waiting", "training", "stopping", "stopped", "failed", "finished"]
 
 
 def list_training_devices(app_device: str) -> list[str]:
@@ -91,14 +97,39 @@ class TrainingQueue:
         }
         for path in self._list_waiting():
             runs.setdefault(path.parent.name, QueuedRun(name=path.parent.name, state="waiting", ahead=len(runs)))
-        for path in sorted(self.folder.glob("*/output.txt"), key=_get_mtime_ns, reverse=True):
+        for path in sorted(self.folder.glob("*/started"), key=get_mtime, reverse=True):
             runs.setdefault(path.parent.name, QueuedRun(name=path.parent.name, state="ended"))
         return runs
+
+    def list_active(self) -> list[str]:
+        """Return the names of the runs that are running or waiting."""
+        return [name for name, run in self.list_runs().items() if run.state != "ended"]
+
+    def get_status(self, name: str) -> Status:
+        """Return the status of a run, which may have been started outside the app."""
+        queued = self.list_runs().get(name)
+        paths = RunPaths(self.runs / name)
+        was_stopped = self._get_stop_file(name).exists()
+        if queued and queued.state == "waiting":
+            return "waiting"
+        if queued and queued.state == "running":
+            return "stopping" if was_stopped else "training"
+        if is_locked(paths.lock):
+            return "training"
+        if not was_stopped and get_mtime(paths.lora) < get_mtime(self.folder / name / "started"):
+            return "failed"
+        return "finished" if is_finished(paths.folder) else "stopped"
+
+    def read_stage(self, name: str) -> Stage | None:
+        """Return the latest stage of a run's process, or None while it loads its models."""
+        with suppress(OSError, ValueError):
+            return Stage(*json.loads((self.folder / name / "stage.json").read_bytes()))
+        return None
 
     def list_config_files(self) -> list[Path]:
         """Return the configuration files of the runs that exist, and of those that are yet to start."""
         started = RunIndex(self.runs).list_config_files()
-        queued = [self.folder / name / "run.yaml" for name, run in self.list_runs().items() if run.state != "ended"]
+        queued = [self.folder / name / "run.yaml" for name in self.list_runs() if not self.read_stage(name)]
         return [file for file in (*started, *queued) if file.is_file()]
 
     def make_unique_name(self, name: str) -> str:
@@ -116,45 +147,36 @@ class TrainingQueue:
         Raises:
             ConfigError: a run with this name already exists.
         """
-        queued = self.list_runs().get(config.name)
-        if config.folder.exists() or (queued and queued.state != "ended"):
+        if config.folder.exists() or config.name in self.list_active():
             raise ConfigError(f"a run named {config.name!r} already exists; choose another name")
         write_file(self.folder / config.name / "run.yaml", dump_config(config).encode())
         write_file(self.folder / config.name / "waiting", b"")
 
-    def resume(self, name: str) -> None:
-        """Queue an interrupted run, which may have been started outside the app.
+    def resume(self, name: str, rounds: int | None = None) -> None:
+        """Queue a run again, which may have been started outside the app. `rounds` is its new total.
 
         Raises:
-            ConfigError: the run does not exist, is finished, or is already waiting or running.
+            ConfigError: the run does not exist, or is already waiting or running.
         """
         check_folder_name("name", name)
-        queued = self.list_runs().get(name)
-        if queued and queued.state != "ended":
-            state = "still training or stopping" if queued.state == "running" else "already queued"
-            raise ConfigError(f"{name} is {state}")
-        if is_finished(self.runs / name):
-            raise ConfigError(f"{name} is finished; `raftdiff resume {self.runs / name} --rounds N` adds rounds")
-        if not queued and not RunPaths(self.runs / name).has_run:
+        if (status := self.get_status(name)) in ("waiting", "training", "stopping"):
+            raise ConfigError(f"{name} is still {status}")
+        if name not in self.list_runs() and not RunPaths(self.runs / name).has_run:
             raise ConfigError(f"there is no run {name!r} to resume")
-        write_file(self.folder / name / "waiting", b"")
+        write_file(self.folder / name / "waiting", str(rounds or "").encode())
 
     def stop(self, name: str) -> None:
-        """Remove a waiting run from the queue, or ask a running one to stop at its next safe point.
+        """Stop a run so that it can be resumed: a waiting one at once, a running one at its next safe point.
 
         Raises:
             ConfigError: the run is neither waiting nor running.
         """
         check_folder_name("name", name)
-        with self._hold_mutex(), suppress(FileNotFoundError):
-            (self.folder / name / "waiting").unlink()
-            if not (self.runs / name).exists():
-                remove(self.folder / name)
-            return
-        if name in self._list_running().values():
+        with self._hold_mutex():
+            if name not in self.list_active():
+                raise ConfigError(f"{name} has ended, or was not started from the app")
             write_file(self._get_stop_file(name), b"")
-            return
-        raise ConfigError(f"{name} has ended, or was not started from the app")
+            self._dequeue(name)
 
     def read_output(self, name: str) -> str:
         """Read a run's console output.
@@ -206,18 +228,25 @@ class TrainingQueue:
                 try:
                     self._start(path.parent.name, device)
                 finally:  # after the start, so that the run never seems to have ended
-                    path.unlink()
+                    self._dequeue(path.parent.name)
+
+    def _dequeue(self, name: str) -> None:
+        with suppress(FileNotFoundError):
+            (self.folder / name / "waiting").replace(self.folder / name / "started")
 
     def _start(self, name: str, device: str) -> None:
         stop_file = self._get_stop_file(name)
         stop_file.unlink(missing_ok=True)
+        stage_file = stop_file.with_name("stage.json")
+        stage_file.unlink(missing_ok=True)
+        files = {STOP_FILE_ENV: str(stop_file), STAGE_FILE_ENV: str(stage_file)}
         with (self.folder / name / "output.txt").open("wb") as output:
             process = subprocess.Popen(
                 self._command(name),
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
-                env=os.environ | self._get_device_env(device) | {STOP_FILE_ENV: str(stop_file)},
+                env=os.environ | self._get_device_env(device) | files,
                 start_new_session=True,  # so that Ctrl-C stops only the app
                 creationflags=getattr(subprocess, "CREATE_NO_WINDOW", 0),  # the same on Windows: another console
             )
@@ -229,7 +258,9 @@ class TrainingQueue:
 
     def _command(self, name: str) -> list[str]:
         if RunPaths(self.runs / name).has_run:
-            return [sys.executable, "-m", "raftdiff", "resume", str(self.runs / name)]
+            rounds = (self.folder / name / "waiting").read_text(encoding="utf-8")
+            options = [f"--rounds={rounds}"] if rounds else []
+            return [sys.executable, "-m", "raftdiff", "resume", str(self.runs / name), *options]
         return [sys.executable, "-m", "raftdiff.train", str(self.folder / name / "run.yaml")]
 
     def _get_device_env(self, device: str) -> dict[str, str]:
@@ -243,7 +274,7 @@ class TrainingQueue:
     # -- files ----------------------------------------------------------------------------------------------------
 
     def _list_waiting(self) -> list[Path]:
-        return sorted(self.folder.glob("*/waiting"), key=_get_mtime_ns)
+        return sorted(self.folder.glob("*/waiting"), key=get_mtime)
 
     def _list_running(self) -> dict[str, str]:
         """Return the name of the run on each busy device."""
@@ -265,10 +296,3 @@ class TrainingQueue:
 
     def _get_stop_file(self, name: str) -> Path:
         return self.folder.resolve() / name / "stop"
-
-
-def _get_mtime_ns(path: Path) -> int:
-    try:
-        return path.stat().st_mtime_ns
-    except FileNotFoundError:  # it was just started or removed
-        return 0

@@ -405,7 +405,7 @@ def add_app_options(parser: ArgumentParser) -> None:
     add_rewards(parser)
     parser.add_argument(
         "--prompts",
-        help="prompts of the arena: a file or shapes:bare/8 (default: those of the newest run, or the app's own)",
+        help="prompts to vote on: a file or shapes:bare/8 (default: those of the newest run, or the app's own)",
     )
     parser.add_argument(
         "--host",
@@ -428,9 +428,18 @@ def add_app_options(parser: ArgumentParser) -> None:
         action="append",
         default=[],
         metavar="FILE",
-        help="a configuration that the Train tab offers; can be repeated (default: presets and existing runs)",
+        help="a configuration for new LoRAs, which takes precedence over the presets; can be repeated",
     )
     parser.add_argument("--allow-training", action="store_true", help="allow starting runs even on a non-local address")
+    parser.add_argument(
+        "--model-folder",
+        dest="model_folders",
+        type=local_path,
+        action="append",
+        default=[],
+        metavar="FOLDER",
+        help="a folder whose models can be chosen even from other machines; can be repeated",
+    )
 
 
 def add_serve_reward_options(parser: ArgumentParser) -> None:

@@ -165,8 +165,11 @@ def _apply_override(values: dict, key: str, texts: Sequence[str]) -> None:
         parsed = _parse_value(texts[0], annotation, option)
     else:
         parsed = [_parse_value(text, annotation, option) for text in texts]
-    value = validate_settings(annotation, parsed, where="command line", key=key)
+    set_setting(values, key, validate_settings(annotation, parsed, where="command line", key=key))
 
+
+def set_setting(values: dict, key: str, value: object) -> None:
+    """Store a value in a dumped configuration, at a dotted key. Raises ConfigError if its section does not exist."""
     *parents, last = [int(name) if name.isdecimal() else name for name in key.split(".")]
     container = values
     try:
@@ -176,7 +179,7 @@ def _apply_override(values: dict, key: str, texts: Sequence[str]) -> None:
             container = container[parent]
         container[last] = TypeAdapter(object).dump_python(value, mode="json")
     except (LookupError, TypeError):
-        raise ConfigError(f"{option}: there is no {section} to change") from None
+        raise ConfigError(f"{_format_option(key)}: there is no {key.rpartition('.')[0]} to change") from None
 
 
 def _get_annotation(key: str) -> Any:

@@ -173,6 +173,9 @@ def _list_items(source: object) -> list[Any]:
     items = list(source)
     if items and all(_is_file_name(item) for item in items):
         raise DataError(f"prompts: {short_repr(items)} lists files instead of prompts; give one file, not in a list")
+    for item in items:
+        if isinstance(item, str) and ":" in item and " " not in item and is_registered_source(item):
+            raise DataError(f"prompts: {short_repr(item)} names a set of prompts, so it cannot be in a list of prompts")
     return items
 
 

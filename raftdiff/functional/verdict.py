@@ -270,7 +270,7 @@ def _classify_gain(history: History, round: int) -> Finding:
         advice = f"Do not use this LoRA. {_advise_smaller_steps(history, round)}"
         return Finding("unimproved", f"{reason}, which is significantly worse", advice)
     if (gain.low > 0 or gain.count < MIN_COUNT) and _needs_blind_votes(history):
-        advice = "Vote blind on the LoRA and the base model in the Arena tab of `raftdiff app`."
+        advice = "Vote blind on the LoRA and the base model in the Vote tab of `raftdiff app`."
         return Finding("inconclusive", f"{reason}, but a reward that was fitted to random votes would rise too", advice)
     if gain.count < MIN_COUNT:
         advice = f"Compare the samples in the report. {_advise_larger_evaluation(history, gain.count)}"

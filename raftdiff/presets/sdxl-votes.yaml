@@ -7,7 +7,7 @@ model:
   width: 1024
   gradient_checkpointing: true
   vae_slicing: true
-data: {path: preferences.parquet} # the Arena tab of `raftdiff app` exports it
+data: {path: preferences.parquet} # the Vote tab of `raftdiff app` exports it
 rewards: [{name: preference, label: votes}] # without a path, it is fitted to the data
 prompts: packaged:train
 sampling: {samples_per_prompt: 4, batch_size: 4, num_inference_steps: 20, guidance_scale: 5.0}

@@ -1,4 +1,4 @@
-# The toy model, aligned with votes: a file that the Arena tab of `raftdiff app` exports.
+# The toy model, aligned with votes: a file that the Vote tab of `raftdiff app` exports.
 name: shapes-votes
 model: {path: shapes}
 data: {path: preferences.parquet}

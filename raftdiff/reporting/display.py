@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import os
 import time
 from collections.abc import Iterator, Mapping
-from typing import Any, Self
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple, Self
 
 from rich.jupyter import JupyterMixin
 from rich.progress import (
@@ -19,14 +22,25 @@ from rich.progress import (
 )
 
 from raftdiff.config.schema import RunConfig
-from raftdiff.core.errors import escape_control_characters
+from raftdiff.core.errors import StorageError, escape_control_characters
 from raftdiff.core.types import Evaluation, RoundReport
 from raftdiff.functional.evaluation import HELD_OUT_PAIRS, count_samples
 from raftdiff.runtime.terminal import Console, to_literal_text
+from raftdiff.storage.files import write_file
 
 from .tables import count_rounds_per_row, format_duration, format_interval
 
 REDRAW_INTERVAL_S = 0.3  # between updates of a notebook's output
+STAGE_FILE_ENV = "RAFTDIFF_STAGE_FILE"  # if it is set, the display also writes each `Stage` to this file, as JSON
+
+
+class Stage(NamedTuple):
+    """What a run is doing, for another process to show."""
+
+    round: int
+    name: str
+    ends_at: float | None
+    """When the run is expected to end, as a Unix time. None until a round has been timed."""
 
 
 def create_display(config: RunConfig) -> TerminalDisplay:
@@ -86,6 +100,7 @@ class TerminalDisplay:
     def __init__(self, console: Console, config: RunConfig):
         self._rounds = None if config.budget else config.rounds
         self._round_seconds: list[float] = []
+        self._ends_at: float | None = None
         self.console = console
         self._progress = Progress(
             TextColumn("{task.description:<24}", markup=False),
@@ -112,6 +127,9 @@ class TerminalDisplay:
             self._progress.start()
         label = escape_control_characters(f"{self._format_round(round)} · {name}")
         self._progress.reset(self._task, description=label, total=total, visible=True, metrics="")
+        if path := os.environ.get(STAGE_FILE_ENV):
+            with suppress(StorageError):  # a display must not end the run
+                write_file(Path(path), json.dumps(Stage(round, name, self._ends_at)).encode(), durable=False)
 
     def advance(self, count: int = 1, metrics: Mapping[str, float] | None = None) -> None:
         """Advance the progress bar. See `Display.advance`."""
@@ -136,6 +154,7 @@ class TerminalDisplay:
             if remaining_rounds > 0:
                 mean_seconds = sum(self._round_seconds) / len(self._round_seconds)
                 parts.append(f"{format_duration(remaining_rounds * mean_seconds)} left")
+                self._ends_at = time.time() + remaining_rounds * mean_seconds
         problems = _list_problems(report)
         if report.evaluations or problems or report.round % count_rounds_per_row(self._rounds or 1) == 0:
             self.log(" · ".join(parts))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import io
 import json
 import os
@@ -12,28 +13,29 @@ import threading
 import time
 import zipfile
 from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import replace
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import urljoin, urlsplit
 
+import numpy as np
 import pytest
+import torch
 from diffusers import UNet2DConditionModel
 from gradio_client import Client
 from PIL import Image
 from torch.nn.modules.module import register_module_forward_pre_hook
 
+import raftdiff
 from raftdiff.app.arena.votes import VoteStore
 from raftdiff.app.runs import RunIndex
+from raftdiff.app.training.estimate import Estimate, LiveEstimator
 from raftdiff.app.training.queue import TrainingQueue
-from raftdiff.config.loading import dump_config, load_config
-from raftdiff.data.references import load_references
+from raftdiff.config.loading import dump_config
+from raftdiff.config.schema import RunConfig
 from raftdiff.data.user_data import load_images
-from raftdiff.storage.lock import RunLock
-from raftdiff.storage.metrics import append_metrics, read_metrics
 from support.data import make_data_config
-from support.references import BLUE, RED, TOY_REFERENCE_REWARDS, save_tiny_dino, write_examples
+from support.references import TOY_REFERENCE_REWARDS, save_tiny_dino
 from support.timeouts import HANG_TIMEOUT_S
 from support.tiny_app import (
     find_free_port,
@@ -45,7 +47,7 @@ from support.tiny_app import (
     serve_process,
     vote_for_red,
 )
-from support.tiny_runs import make_tiny_config
+from support.tiny_runs import make_tiny_config, make_tiny_pipeline
 
 pytestmark = pytest.mark.app
 sync_api = pytest.importorskip("playwright.sync_api", reason="`make test-app` installs playwright")
@@ -53,7 +55,12 @@ Axe = pytest.importorskip("axe_playwright_python.sync_playwright").Axe
 expect = sync_api.expect
 expect.set_options(timeout=1000 * HANG_TIMEOUT_S)
 
-WIDE, NARROW = {"width": 1280, "height": 900}, {"width": 390, "height": 844}
+WIDE, NARROW = {"width": 1440, "height": 900}, {"width": 390, "height": 844}
+# Gradio logs the first for each upload, and the others for the calls that a reload ends.
+EXPECTED_MESSAGES = re.compile(
+    "Method not implemented|AbortError|TypeError: (network error|Failed to fetch)|.*Connection errored out"
+)
+TABS = {"Compare": "#rd-board img", "Vote": "#rd-pair img", "My LoRAs": "#rd-run img", "New LoRA": "#rd-goal"}
 HOSTILE = '<img src=x onerror="window.hit=1"><script>window.hit=1</script>${window.hit=1}{{7*7}}'
 
 
@@ -69,13 +76,9 @@ def runs(tmp_path_factory) -> Path:
 
 @pytest.fixture(scope="module")
 def app(runs) -> Iterator[str]:
-    config = run_config(runs, "long", runs.parent / "model", rounds=1000, evaluation={"every": 1000})
-    (runs.parent / "long.yaml").write_text(dump_config(config))
-    like = make_tiny_config(runs, name="like", model=config.model, rounds=1, **TOY_REFERENCE_REWARDS)
-    (runs.parent / "like.yaml").write_text(dump_config(like))
-    configs = [runs.parent / "long.yaml", runs.parent / "like.yaml"]
-    with serve_app(runs, base=str(runs.parent / "model"), configs=configs) as url:
-        yield url
+    """The URL of the Compare tab, with settings that no test generates."""
+    with serve_app(runs, base=str(runs.parent / "model")) as url:
+        yield f"{url}?prompt=unused&lora=first&lora=second&steps=2&guidance=1"
 
 
 @pytest.fixture(scope="module")
@@ -106,7 +109,7 @@ def visit(browser) -> Iterator[Any]:
                 problems.append(f"request to {request.url}")
 
         def logged(message: Any) -> None:
-            if message.type in ("error", "warning") and message.text != "Method not implemented.":  # of each upload
+            if message.type in ("error", "warning") and not EXPECTED_MESSAGES.match(message.text):
                 problems.append(f"{message.type}: {message.text}")
 
         page.on("console", logged)
@@ -114,7 +117,9 @@ def visit(browser) -> Iterator[Any]:
         page.on("request", requested)
         page.on("response", lambda r: problems.append(f"{r.status} {r.url}") if r.status >= 400 else None)
         page.goto(url)
-        page.wait_for_selector("#rd-draw")
+        page.wait_for_selector("body[data-tab]")
+        if "prompt=" in url:
+            page.wait_for_selector("#rd-board .empty, #rd-board img, [data-testid=toast-body]")
         return page
 
     yield open_page
@@ -146,16 +151,17 @@ def generate(page: Any, prompt: str = "a red circle", seeds: str = "0-1") -> Non
     page.fill("#rd-prompts textarea", prompt)
     page.fill("#rd-seeds textarea, #rd-seeds input", seeds)
     page.click("#rd-draw")
+    page.wait_for_selector("#rd-draw:not([aria-busy])")
     page.wait_for_selector("#rd-compare-status .done")
 
 
 def open_tab(page: Any, name: str) -> None:
-    # Narrow windows have the last tabs in a menu.
-    tab = page.get_by_role("tab", name=name)
-    if not tab.is_visible():
-        page.get_by_label("More tabs").click()
-        tab = page.locator(".overflow-dropdown button", has_text=name)
-    tab.click()
+    page.locator("#rd-tabs").get_by_role("link", name=name).click()
+
+
+def choose(page: Any, dropdown: str, option: str) -> None:
+    page.click(f"{dropdown} input")
+    page.get_by_role("option", name=option, exact=True).click()
 
 
 def read_columns(page: Any) -> list[str]:
@@ -165,6 +171,8 @@ def read_columns(page: Any) -> list[str]:
 
 def set_number(page: Any, slider: str, value: str) -> None:
     number = page.locator(f"{slider} input[type=number]")
+    if not number.is_visible():
+        expand_section(page, "#rd-more")
     number.fill(value)
     number.press("Enter")
     number.blur()
@@ -180,10 +188,11 @@ def expand_section(page: Any, accordion: str) -> None:
 # ------------------------------------------------------------------------------------------------ Compare
 
 
-def test_comparison_marks_highest_scores(app, visit):
+def test_comparison_escapes_prompts_and_marks_highest_scores(app, visit):
     page = visit(app)
-    generate(page)
-    assert page.locator("#rd-board section h4").all_inner_texts() == ["a red circle seed 0", "a red circle seed 1"]
+    generate(page, HOSTILE)
+    assert page.locator("#rd-board section h4").all_inner_texts() == [f"{HOSTILE} seed 0", f"{HOSTILE} seed 1"]
+    assert page.evaluate("window.hit") is None
     assert sorted(read_columns(page)) == ["base", "first", "second"]
     for section in page.locator("#rd-board section").all():
         assert section.locator("img").count() == 3
@@ -197,35 +206,31 @@ def test_comparison_marks_highest_scores(app, visit):
                 starred.setdefault(name, []).append(number)
         assert scores.keys() == {"jpeg", "shapes-rating"}
         assert all(values == [max(scores[name])] for name, values in starred.items())
-    page.locator("#rd-slider").scroll_into_view_if_needed()
-    expect(page.locator("#rd-slider img").first).to_be_visible()
-    assert page.locator("#rd-slider img").first.evaluate("image => image.naturalWidth") == 512
 
 
 def test_link_and_download_preserve_settings(app, visit):
     page = visit(app)
     page.locator("#rd-loras label", has_text="second").locator("input").uncheck()
     generate(page, "a blue & red <square>", "3, 5")
-    expect(page.locator("#rd-link textarea, #rd-link input")).to_have_value(re.compile(r"^http://.*\?prompt="))
-    link = page.locator("#rd-link textarea, #rd-link input").input_value()
-    assert page.url == link
+    expect(page).to_have_url(re.compile("prompt=a.blue"))
     with page.expect_download() as download:
-        page.click("#rd-download")
+        page.click("#rd-archive")
     with zipfile.ZipFile(io.BytesIO(Path(download.value.path()).read_bytes())) as file:
         settings = json.loads(file.read("settings.json"))
         sizes = {Image.open(file.open(name)).size for name in file.namelist() if name.endswith(".png")}
     assert settings["prompts"] == ["a blue & red <square>"] and settings["seeds"] == [3, 5] and sizes == {(16, 16)}
     first = page.locator("#rd-board img").first.get_attribute("src")
 
-    again = visit(link)
-    expect(again.locator("#rd-prompts textarea")).to_have_value("a blue & red <square>")
-    expect(again.locator("#rd-compare-status")).to_contain_text("Click Generate")
-    again.click("#rd-draw")
+    with page.expect_response(lambda response: "not generated" in (response.request.post_data or "")):
+        page.fill("#rd-prompts textarea", "not generated")
+    again = visit(page.url)
+    expect(again.locator("#rd-prompts textarea")).to_have_value("not generated")
     again.wait_for_selector("#rd-compare-status .done")
     assert read_columns(again) == ["base", "first"]
     assert again.locator("#rd-board img").first.get_attribute("src") == first
 
 
+@pytest.mark.slow
 def test_slider_mixes_loras(app, visit):
     page = visit(app)
     generate(page)
@@ -251,8 +256,7 @@ def test_slider_change_during_generation_is_deferred(app, visit):
         expect(page.locator("#rd-compare-status")).to_contain_text("Generating")
         for weight in ("0.5", "1.5"):
             set_number(page, "#rd-weight-0", weight)
-    link = page.locator("#rd-link textarea, #rd-link input")
-    expect(link).to_have_value(re.compile(r"&mix=1\.5%3A"))
+    expect(page).to_have_url(re.compile(r"&mix=1\.5%3A"))
     assert read_columns(page)[-1] == "mix"
 
 
@@ -315,7 +319,7 @@ def test_best_of_n_images_are_labeled(app, visit):
 
 
 @pytest.mark.slow
-def test_loras_rewards_and_arena_pairs_can_be_added(app, runs, visit, tmp_path):
+def test_loras_and_rewards_can_be_added(app, runs, visit, tmp_path):
     [weights] = (runs / "first" / "lora").glob("*.safetensors")
     shutil.copy(weights, tmp_path / "dropped.safetensors")
     page = visit(app)
@@ -325,17 +329,12 @@ def test_loras_rewards_and_arena_pairs_can_be_added(app, runs, visit, tmp_path):
     generate(page)
     expect(page.locator("#rd-board section").first.locator("figcaption").last).to_have_text("dropped")
 
-    page.click("#rd-score-with button")
+    expand_section(page, "#rd-more")
     choose(page, "#rd-reward", "shapes-oracle")
-    page.click("#rd-score")
     expect(page.locator("#rd-board")).to_contain_text("shapes-oracle")
 
-    page.click("#rd-send")
-    expect(page.locator("#rd-sent")).to_contain_text("The Arena shows this pair next")
-    open_tab(page, "Arena")
-    expect(page.locator("#rd-pair")).to_contain_text("a red circle")
 
-
+@pytest.mark.slow
 def test_errors_are_displayed(app, visit):
     page = visit(app)
     for prompt, seeds, message in (
@@ -347,43 +346,41 @@ def test_errors_are_displayed(app, visit):
         page.fill("#rd-seeds textarea, #rd-seeds input", seeds)
         page.click("#rd-draw")
         expect(page.get_by_test_id("toast-body").filter(has_text=message)).to_be_visible()
-    bad = visit(f"{app}?prompt=a&steps=0")
+        page.wait_for_selector("#rd-draw:not([aria-busy])")
+    bad = visit(f"{app}&steps=0")
     expect(bad.get_by_test_id("toast-body")).to_contain_text("this link: steps")
 
 
-def test_prompt_html_is_escaped(app, visit):
-    page = visit(app)
-    generate(page, HOSTILE, "0")
-    assert HOSTILE in page.locator("#rd-board h4").inner_text()
-    assert page.evaluate("window.hit") is None
-    assert page.locator("#rd-board script, #rd-board img[src=x]").count() == 0
+# ------------------------------------------------------------------------------------------------ Vote
 
 
-# ------------------------------------------------------------------------------------------------ Arena
+def vote(page: Any, key: str) -> str:
+    """Press a key, wait for another pair, and return the left image of the one before."""
+    left = page.locator("#rd-pair img").first
+    image = left.get_attribute("src")
+    page.keyboard.press(key)
+    expect(page.locator("[aria-busy=true]")).to_have_count(0)
+    expect(left).not_to_have_attribute("src", image)
+    return image
 
 
-def test_votes_are_blind_counted_and_exported(app, runs, visit, tmp_path):
+def test_votes_are_counted_undone_and_exported(app, runs, visit, tmp_path):
     before = len(read_votes(runs, runs.parent / "model"))
-    page = visit(app)
-    open_tab(page, "Arena")
-    for act, message in (
-        (lambda: page.keyboard.press("ArrowLeft"), "left is better"),
-        (lambda: page.keyboard.press("ArrowUp"), "a tie"),
-        (lambda: page.click("#rd-bad"), "both are bad"),
-        (lambda: page.click("#rd-right"), "right is better"),
-    ):
-        expect(page.locator("#rd-pair img")).to_have_count(2)
-        shown = page.locator("#rd-pair").inner_html()
-        assert "first" not in shown and "second" not in shown and "base" not in re.sub(r"base64,[^\"]*", "", shown)
-        left = page.locator("#rd-pair img").first.get_attribute("src")
-        act()
-        expect(page.locator("#rd-reveal")).to_contain_text(message)
-        assert re.search(r"Left was (base|first|second|dropped)", page.locator("#rd-reveal").inner_text())
-        expect(page.locator("#rd-pair img").first).not_to_have_attribute("src", left)
+    page = visit(urljoin(app, "?tab=vote"))
+    images = page.locator("#rd-pair img")
+    images.first.click()
+    expect(images.last).to_have_css("scale", "2.5")
+    for key in ("ArrowLeft", "ArrowUp", "ArrowDown", "ArrowLeft"):
+        voted = vote(page, key)
+    current = images.first.get_attribute("src")
+    page.reload()
+    assert vote(page, "Backspace") == current
+    assert vote(page, "ArrowRight") == voted
     votes = read_votes(runs, runs.parent / "model")
     assert [vote.choice for vote in votes[before:]] == ["left", "tie", "bad", "right"]
+    page.click("#rd-vote-details button")
+    expect(page.locator("#rd-leaderboard")).to_contain_text("Left was")
     page.click("#rd-export")
-    expect(page.locator("#rd-arena-status")).to_contain_text("Download them below")
     with page.expect_download() as download:
         page.locator("#rd-file a[download]").first.click()
     path = tmp_path / "votes.parquet"
@@ -393,53 +390,9 @@ def test_votes_are_blind_counted_and_exported(app, runs, visit, tmp_path):
 
 
 @pytest.mark.slow
-def test_votes_train_first_lora_for_next_pairs(runs, visit, tmp_path):
-    model = runs.parent / "model"
-    votes_config = make_tiny_config(
-        tmp_path,
-        rounds=1,
-        model={"path": str(model)},
-        data="votes.parquet",
-        rewards=[{"name": "preference", "options": {"model": str(save_tiny_dino(tmp_path / "dino"))}}],
-    )
-    (tmp_path / "prompts.txt").write_text("\n".join(f"picture {index}" for index in range(10)))
-    (tmp_path / "short.yaml").write_text(dump_config(votes_config))
-    with serve_app(
-        tmp_path, base=str(model), configs=[tmp_path / "short.yaml"], prompts=str(tmp_path / "prompts.txt")
-    ) as url:
-        page = visit(url)
-        open_tab(page, "Arena")
-        learning = page.locator("#rd-learning-status")
-        expect(learning).to_contain_text("winner: 0. Training needs 50 more")
-        expect(page.locator("#rd-pair img")).to_have_count(2)
-        page.click("#rd-left")
-        expect(page.locator("#rd-reveal")).to_contain_text("Right was base")
-        page.click("#rd-train-votes")
-        expect(page.get_by_test_id("toast-body")).to_contain_text("needs 49 more")
-
-        vote_for_red(VoteStore(tmp_path / "votes.sqlite", str(model)), 49)
-        expect(learning).to_contain_text("winner: 50.")
-        page.click("#rd-train-votes")
-        expect(learning).to_contain_text("with the LoRA 'votes'", timeout=300_000)
-        expect(learning).to_contain_text("The reward from 50 votes predicts")
-        expect(learning).to_contain_text("vote on 20 more blind pairs")
-        images = page.locator("#rd-pair img")
-        old_image = images.first.get_attribute("src")
-        page.click("#rd-tie")  # on the pair from before the training
-        expect(images.first).not_to_have_attribute("src", old_image)
-        expect(images).to_have_count(2)
-        assert images.first.get_attribute("src") != images.last.get_attribute("src")  # of one seed
-        page.click("#rd-left")
-        expect(page.locator("#rd-reveal")).to_contain_text("was votes")
-        expect(page.locator("#rd-reveal")).to_contain_text("was base")
-        expect(learning).to_contain_text("vote on 19 more blind pairs")
-        page.close()
-
-
-@pytest.mark.slow
 def test_arrow_keys_vote_only_in_arena_outside_text_fields(app, runs, visit):
     page = visit(app)
-    open_tab(page, "Arena")
+    open_tab(page, "Vote")
     expect(page.locator("#rd-pair img")).to_have_count(2)
     open_tab(page, "Compare")
     before = len(read_votes(runs, runs.parent / "model"))
@@ -451,209 +404,214 @@ def test_arrow_keys_vote_only_in_arena_outside_text_fields(app, runs, visit):
     assert len(read_votes(runs, runs.parent / "model")) == before
 
 
-# ------------------------------------------------------------------------------------------------ Runs
+# ------------------------------------------------------------------------------------------------ from a wish to a file
 
 
-def test_run_page_shows_verdict_charts_images_and_cost(app, runs, visit):
-    page = visit(app)
-    open_tab(page, "Runs")
-    verdict = RunIndex(runs).open(RunIndex(runs).names()[0]).verdict
-    expect(page.locator("#rd-view .verdict")).to_contain_text(verdict.message)
-    titles = page.locator("#rd-view .chart-title").all_inner_texts()
-    assert any("jpeg" in t and "trained" in t for t in titles)
-    assert any("shapes-rating" in t and "not trained on" in t for t in titles)
-    assert page.locator("#rd-view .rounds thead th").all_inner_texts() == ["Prompt", "base", "round 1", "round 2"]
-    assert page.locator("#rd-view .rounds tbody tr").count() == 4
-    assert page.locator("#rd-view .pairs figure").count() == 4
-    assert "evaluate" in page.locator("#rd-view").inner_text()
+@pytest.fixture
+def open_empty_app(visit, tmp_path) -> Iterator[Any]:
+    """Open an app without runs, whose preset is a tiny configuration."""
+    with ExitStack() as stack:
 
-    choose(page, "#rd-prompt", "a blue square")
-    expect(page.locator("#rd-view .rounds tbody tr")).to_have_count(1)
-    expect(page.locator("#rd-view .pairs figcaption")).to_have_text(["a blue square"])
-    choose(page, "#rd-other", "first")
-    expect(page.locator("#rd-view .verdict")).to_have_count(2)
-    expect(page.locator("#rd-view .chart").first.locator(".legend span")).to_have_count(2)
+        def open_app(config: RunConfig) -> Any:
+            file = tmp_path / "tiny.yaml"
+            file.write_text(dump_config(config))
+            page = visit(stack.enter_context(serve_app(tmp_path, base=config.model.path, configs=[file])))
+            stack.callback(page.close)  # before the server, which the page keeps calling
+            return page
+
+        yield open_app
+        queue = TrainingQueue(tmp_path, ["cpu"])
+        for name in queue.list_active():
+            queue.stop(name)
 
 
-def choose(page: Any, dropdown: str, option: str) -> None:
-    page.click(f"{dropdown} input")
-    page.get_by_role("option", name=option, exact=True).click()
+@pytest.fixture
+def no_estimate(monkeypatch) -> None:
+    """Save the time that the estimate's process takes to start."""
+    monkeypatch.setattr(LiveEstimator, "estimate", lambda self, config: Estimate("Soon.", ""))
 
 
-@pytest.mark.slow
-def test_run_page_updates_during_training(app, runs, visit):
-    """The run's metrics grow and its lock is held while the page is open."""
-    live = runs / "live"
-    shutil.copytree(runs / "first", live)
-    shutil.rmtree(live / "lora")
-    reports = read_metrics(live / "metrics.jsonl")
-    (live / "metrics.jsonl").unlink()
-    for report in reports[:2]:
-        append_metrics(live / "metrics.jsonl", report)
-    try:
-        with RunLock(live):
-            page = visit(app)
-            open_tab(page, "Runs")
-            expect(page.locator("#rd-view .verdict h3")).to_contain_text("training, 1 of 2 rounds done")
-            append_metrics(live / "metrics.jsonl", replace(reports[2], costs=reports[2].costs))
-            expect(page.locator("#rd-view .verdict h3")).to_contain_text("training, 2 of 2 rounds done")
-        expect(page.locator("#rd-view .verdict h3")).to_contain_text("not finished")
-    finally:
-        shutil.rmtree(live)
+def wait_for_lora(page: Any) -> None:
+    expect(page.locator("#rd-state")).to_have_text(re.compile("finished|failed"), timeout=3000 * HANG_TIMEOUT_S)
+    assert page.inner_text("#rd-state") == "finished", page.inner_text("#rd-lora")
 
 
-# ------------------------------------------------------------------------------------------------ Train
+def check_download(page: Any, folder: Path, name: str) -> None:
+    """Download a LoRA, and check that it turns the page's first image of before into that of after."""
+    wait_for_lora(page)
+    with page.expect_download() as download:
+        page.click("#rd-download")
+    file = folder / download.value.suggested_filename
+    assert file.name == f"{name}.safetensors"
+    download.value.save_as(file)
+    run = RunIndex(folder).open(name)
+    [(sample, _)] = run.result.list_pairs(1)
+    pair = page.locator("#rd-run .pairs figure").first
+    pipeline = make_tiny_pipeline()
+    raftdiff.load_lora(pipeline, file)
+    [image] = pipeline(
+        prompt=[pair.locator("figcaption").inner_text()],
+        num_inference_steps=run.config.sampling.num_inference_steps,
+        guidance_scale=run.reports[0].evaluations[0].guidance_scale,
+        generator=[torch.Generator().manual_seed(sample.seed)],
+    ).images
+    errors = []
+    for shown in pair.locator("img").all():
+        png = base64.b64decode(shown.get_attribute("src").partition(",")[2])
+        errors.append(np.abs(np.asarray(Image.open(io.BytesIO(png)), int) - np.asarray(image, int)).mean())
+    before, after = errors
+    assert after < before / 5  # the file has half precision
 
 
-def test_estimate_follows_form(app, visit):
-    page = visit(app)
-    open_tab(page, "Train")
-    expect(page.locator("#rd-name textarea, #rd-name input")).to_have_value("long")
-    for rounds, expected in (("7", "rounds: 7,"), ("-1", "No estimate"), ("12", "rounds: 12,")):
-        page.fill("#rd-rounds input", rounds)
-        expect(page.locator("#rd-plan")).to_contain_text(expected)
-    page.click("#rd-estimate")
-    expect(page.locator("#rd-plan")).to_contain_text("estimated from a probe")
+def test_reward_leads_to_a_file_in_three_clicks(runs, open_empty_app, no_estimate, tmp_path):
+    page = open_empty_app(run_config(tmp_path, "mine", runs.parent / "model", rounds=1))
+    page.get_by_role("radio", name="A reward").click()
+    page.dblclick("#rd-begin")
+    expect(page.locator("#rd-header")).to_contain_text("training mine")
+    check_download(page, tmp_path, "mine")
+    assert list(TrainingQueue(tmp_path, ["cpu"]).list_runs()) == ["mine"]
+    expect(page.locator("#rd-header")).to_contain_text("idle")
+
+    page.click("#rd-try")
+    page.wait_for_selector("#rd-compare-status .done")
+    assert read_columns(page) == ["base", "mine"]
+    expand_section(page, "#rd-mix")
+    set_number(page, "#rd-weight-0", "0.5")
+    expect(page).to_have_url(re.compile("mix=0.5%3Amine"))
 
 
-def drop_files(page: Any, box: str, folder: Path) -> None:
-    """Drag the PNG files of a folder onto an upload box."""
-    transfer = page.evaluate_handle(
-        """files => {
-          const transfer = new DataTransfer();
-          for (const [name, bytes] of files)
-            transfer.items.add(new File([new Uint8Array(bytes)], name, {type: "image/png"}));
-          return transfer;
-        }""",
-        [[file.name, list(file.read_bytes())] for file in sorted(folder.iterdir())],
-    )
-    page.locator(f"{box} button", has_text="Drop").dispatch_event("drop", {"dataTransfer": transfer})
-    expect(page.locator(f"{box} tr")).to_have_count(len(list(folder.iterdir())))
-
-
-def test_run_on_dropped_images(app, runs, visit, tmp_path):
-    liked = write_examples(tmp_path / "liked", 10, RED)
-    shutil.copy(liked / "0.png", liked / "copy.png")
-    page = visit(app)
-    open_tab(page, "Train")
-    expect(page.locator("#rd-name textarea, #rd-name input")).to_have_value("long")
-    choose(page, "#rd-start", "file like.yaml")
-    expect(page.locator("#rd-plan")).to_contain_text("needs example images")
-    page.click("#rd-examples button")
-    drop_files(page, "#rd-liked", liked)
-    expect(page.locator("#rd-plan")).to_contain_text("0.png and copy.png are the same image")
-    page.locator("#rd-liked tr", has_text="copy").get_by_role("button").click()
-    expect(page.locator("#rd-plan")).to_contain_text("rounds: 1,")
-    drop_files(page, "#rd-disliked", write_examples(tmp_path / "disliked", 3, BLUE))
-    (tmp_path / "1.txt").write_text("on a desk")
-    page.locator("#rd-liked input[type=file]").set_input_files(tmp_path / "1.txt")
-    expect(page.locator("#rd-liked tr")).to_have_count(11)
-    page.fill("#rd-trigger textarea, #rd-trigger input", "sks")
-    page.click("#rd-begin")
-    try:
-        expect(page.locator("#rd-jobs .queue")).to_contain_text("ended")
-        settings = load_config(runs / "like" / "config.yaml").references
-        assert settings.trigger == "sks"
-        assert Path(settings.path, "1.txt").read_text() == "on a desk"
-        references = load_references(settings)
-        assert (len(references.train), len(references.held_out), len(references.disliked)) == (8, 2, 3)
-        page.close()
-        report = page.context.new_page()
-        report.goto((runs / "like" / "report.html").as_uri())
-        expect(report.locator("#nearest figure").first.locator("img")).to_have_count(2)
-    finally:
-        page.close()
-        shutil.rmtree(runs / "like", ignore_errors=True)
-        shutil.rmtree(TrainingQueue(runs, ["cpu"]).folder / "like", ignore_errors=True)
-
-
-def test_uploaded_photos_lead_to_new_images(runs, visit, tmp_path):
+def test_photos_lead_to_a_file(runs, open_empty_app, no_estimate, tmp_path):
     photos = tmp_path / "photos"
     photos.mkdir()
     for index, place in enumerate(["on a beach", "in a car", "at night", "in the snow", "on a sofa"]):
         Image.new("RGB", (36, 64), (250, 40 * index, 0)).save(photos / f"IMG_{index}.JPG")
         (photos / f"IMG_{index}.txt").write_text(f"photo, zwx dog, {place}")
+    (photos / "broken.png").write_text("no image")
     model = str(runs.parent / "model")
-    config = make_tiny_config(tmp_path, name="dog", model=model, algorithm="sft", rounds=1, **TOY_REFERENCE_REWARDS)
-    (tmp_path / "dog.yaml").write_text(dump_config(config))
-    with serve_app(tmp_path / "runs", base=model, configs=[tmp_path / "dog.yaml"]) as url:
-        page = visit(url)
-        open_tab(page, "Train")
-        expect(page.locator("#rd-name textarea, #rd-name input")).to_have_value("dog")
-        page.click("#rd-examples button")
-        page.locator("#rd-liked input[type=file]").set_input_files(sorted(photos.iterdir()))
-        expect(page.locator("#rd-liked tr")).to_have_count(10)
-        expect(page.locator("#rd-trigger-choice label")).to_have_text(["photo", "zwx dog", "(no trigger)"])
-        page.get_by_role("radio", name="zwx dog").check()
-        expect(page.locator("#rd-trigger textarea, #rd-trigger input")).to_have_value("zwx dog")
-        page.click("#rd-begin")
-        expect(page.locator("#rd-jobs .queue")).to_contain_text("ended")
-        assert read_metrics(tmp_path / "runs" / "dog" / "metrics.jsonl")[1].selected == 4
+    page = open_empty_app(
+        make_tiny_config(tmp_path, name="dog", model=model, algorithm="sft", rounds=1, **TOY_REFERENCE_REWARDS)
+    )
+    open_tab(page, "Compare")
+    page.wait_for_selector("#rd-board .empty")
+    page.go_back()
+    page.get_by_role("radio", name="My photos").click()
+    page.locator("#rd-liked input[type=file]").set_input_files(sorted(photos.iterdir()))
+    expect(page.locator("#rd-photos .error")).to_contain_text("broken.png")
+    page.locator("#rd-liked tr", has_text="broken").get_by_role("button").click()
+    expect(page.locator("#rd-photos figcaption").first).to_have_text("photo, zwx dog, on a beach")
+    choose(page, "#rd-trigger", "zwx dog")
+    page.click("#rd-begin")
+    check_download(page, tmp_path, "dog")
+    expect(page.locator("#rd-lora")).to_contain_text('trigger "zwx dog"')
 
-        open_tab(page, "Compare")
-        page.get_by_role("checkbox", name="dog").check()
-        generate(page, "a red circle", seeds="0")
-        expect(page.locator("#rd-board")).to_contain_text("zwx dog, a red circle")
-        base, trained = (image.get_attribute("src") for image in page.locator("#rd-board img").all())
-        assert base != trained
-        page.close()
+    open_tab(page, "Compare")
+    expect(page.get_by_role("checkbox", name="dog")).to_be_checked()
+    open_tab(page, "New LoRA")
+    page.reload()
+    expect(page.locator("#rd-photos img")).to_have_count(5)
+    expect(page.locator("#rd-trigger input")).to_have_value("zwx dog")
+
+
+def test_votes_lead_to_a_file_and_a_blind_test(runs, open_empty_app, tmp_path):
+    model = str(runs.parent / "model")
+    reward = {"name": "preference", "options": {"model": str(save_tiny_dino(tmp_path / "dino"))}}
+    settings = {"data": "votes.parquet", "rewards": [reward], "sampling": {"batch_size": 32}}
+    page = open_empty_app(make_tiny_config(tmp_path, rounds=1, model=model, **settings))
+    vote_for_red(VoteStore(tmp_path / "votes.sqlite", model), 49)
+    page.get_by_role("radio", name="My votes").click()
+    page.fill("#rd-my-prompts textarea", "a red circle\na red square")
+    page.click("#rd-begin")
+    expect(page.locator("#rd-pair h4")).to_contain_text("a red")
+    expect(page.locator("#rd-train-votes")).to_be_disabled()
+    vote(page, "ArrowLeft")
+    page.click("#rd-train-votes")
+    check_download(page, tmp_path, "votes")
+
+    page.get_by_role("button", name="Keep improving").click()
+    expect(page.locator("#rd-vote-progress")).to_contain_text("Blind test: vote on 20 more")
+    vote(page, "ArrowLeft")
+    expect(page.locator("#rd-vote-progress")).to_contain_text("vote on 19 more")
+    page.click("#rd-vote-details button")
+    expect(page.locator("#rd-leaderboard")).to_have_text(re.compile("hidden"))
+    assert "base" not in page.inner_text("#rd-tab-vote")
+
+
+def test_typed_model_is_checked_kept_and_used(runs, open_empty_app, no_estimate, tmp_path):
+    page = open_empty_app(run_config(tmp_path, "mine", runs.parent / "model"))
+    page.get_by_role("radio", name="A reward").click()
+    field = page.locator("#rd-model input")
+    field.fill("/no/such/model")
+    field.blur()
+    expect(page.locator("#rd-model-error")).to_contain_text("no such folder")
+    expect(field).to_have_value("/no/such/model")
+    other = save_model(tmp_path / "other")
+    field.fill(str(other))
+    field.press("Enter")
+    expect(page.locator("#rd-model-error")).to_be_hidden()
+    expect(page.locator("#rd-base")).to_have_text("other")
+    open_tab(page, "Vote")
+    vote(page, "ArrowLeft")
+    assert len(read_votes(tmp_path, other)) == 1
 
 
 @pytest.mark.slow
-def test_run_start_monitor_stop_and_resume(app, runs, visit, tmp_path):
-    (tmp_path / "prompts.txt").write_text("a red circle\na blue square\n")
-    page = visit(app)
-    open_tab(page, "Train")
-    expect(page.locator("#rd-name textarea, #rd-name input")).to_have_value("long")
-    with page.expect_file_chooser() as chooser:
-        page.click("#rd-read-file")
-    chooser.value.set_files(tmp_path / "prompts.txt")
-    expect(page.locator("#rd-train-prompts textarea")).to_have_value("a red circle\na blue square\n")
+def test_estimate_follows_form(runs, open_empty_app, tmp_path):
+    page = open_empty_app(run_config(tmp_path, "mine", runs.parent / "model"))
+    page.get_by_role("radio", name="A reward").click()
+    expand_section(page, "#rd-advanced")
+    for rounds, expected in (("7", "rounds: 7,"), ("-1", "No estimate"), ("12", "rounds: 12,")):
+        page.get_by_role("textbox", name="Rounds").fill(rounds)
+        expect(page.locator("#rd-plan")).to_contain_text(expected)
+    page.reload()
+    expect(page.locator("#rd-plan")).to_contain_text("rounds: 12,")
+    expand_section(page, "#rd-advanced")
+    expect(page.get_by_role("textbox", name="Rounds")).to_have_value("12")
+    page.click("#rd-estimate")
+    expect(page.locator("#rd-plan")).to_contain_text("estimated from a probe")
+
+
+@pytest.mark.slow
+def test_run_is_monitored_stopped_and_resumed(runs, open_empty_app, no_estimate, tmp_path):
+    page = open_empty_app(run_config(tmp_path, "long", runs.parent / "model", rounds=1000, evaluation={"every": 1000}))
+    page.get_by_role("radio", name="A reward").click()
     page.click("#rd-begin")
-    expect(page.locator("#rd-train-status")).to_contain_text("Queued long")
-    jobs, state = page.locator("#rd-jobs .queue"), page.locator("#rd-jobs .verdict h3")
-    try:
-        expect(state).to_contain_text(re.compile(r"training, [1-9]\d* of 1000 rounds done"))
-        expect(page.locator("#rd-jobs .samples img").first).to_be_visible()
-        assert load_config(runs / "long" / "config.yaml").prompts.source == ["a red circle", "a blue square"]
+    expect(page.locator("#rd-lora")).to_contain_text(re.compile(r"[1-9]\d* of 1000 rounds"))
+    page.reload()
+    expect(page.locator("#rd-lora")).to_contain_text(re.compile("about .* left"))
+    expect(page.locator("#rd-run .newest img").first).to_be_visible()
+    page.get_by_role("button", name="Stop").click()
+    page.get_by_role("button", name="Resume").click()
+    page.click("#rd-log-section button")
+    expect(page.locator("#rd-log")).to_contain_text("resumed after round")
 
-        page.fill("#rd-name textarea, #rd-name input", "next")
-        page.click("#rd-begin")
-        expect(jobs).to_contain_text("waiting, 1 ahead")
-        page.click("#rd-stop")
-        expect(jobs).not_to_contain_text("waiting")
 
-        choose(page, "#rd-job", "long")
-        page.click("#rd-stop")
-        expect(state).to_contain_text("not finished")
-        expect(jobs).to_contain_text("ended")
-        page.click("#rd-resume")
-        expect(page.locator("#rd-jobs pre")).to_contain_text("resumed after round")
-    finally:
-        queue = TrainingQueue(runs, ["cpu"])
-        for run in queue.list_runs().values():
-            if run.state != "ended":
-                queue.stop(run.name)
-        expect(state).to_contain_text("not finished")
-        page.close()
-        shutil.rmtree(runs / "long")
+@pytest.mark.slow
+def test_keep_improving_leads_to_a_file_with_more_rounds(runs, open_empty_app, tmp_path):
+    shutil.copytree(runs / "first", tmp_path / "first")
+    page = open_empty_app(run_config(tmp_path, "mine", runs.parent / "model"))
+    page.get_by_role("button", name="Keep improving").click()
+    expect(page.locator("#rd-state")).to_have_text("training")
+    check_download(page, tmp_path, "first")
+    expect(page.locator("#rd-files")).to_contain_text("Round 4")
 
 
 # ------------------------------------------------------------------------------------------------ Grid and Gallery
 
 
+@pytest.mark.slow
 def test_grid_sweeps_two_settings_and_fills_gallery(app, visit):
     page = visit(app)
-    open_tab(page, "Grid")
-    page.fill("#rd-grid-prompt textarea, #rd-grid-prompt input", "a yellow star")
+    page.fill("#rd-prompts textarea", "a yellow star")
+    expand_section(page, "#rd-grid")
+    choose(page, "#rd-x", "steps")
     page.fill("#rd-xs textarea, #rd-xs input", "1, 3")
     page.fill("#rd-ys textarea, #rd-ys input", "7-8")
     page.click("#rd-grid-draw")
-    expect(page.locator("#rd-grid-status .done")).to_contain_text("4 images")
-    assert page.locator("#rd-grid th[scope=col]").all_inner_texts() == ["steps 1", "steps 3"]
-    assert page.locator("#rd-grid th[scope=row]").all_inner_texts() == ["seed 7", "seed 8"]
+    expect(page.locator("#rd-compare-status .done")).to_contain_text("4 images")
+    assert page.locator("#rd-board th[scope=col]").all_inner_texts() == ["steps 1", "steps 3"]
+    assert page.locator("#rd-board th[scope=row]").all_inner_texts() == ["seed 7", "seed 8"]
 
-    open_tab(page, "Gallery")
+    page.click("#rd-gallery-section button")
     images = page.locator("#rd-gallery .gallery button")
     images.first.click()
     expect(page.locator("#rd-gallery-image")).to_contain_text("a yellow star")
@@ -661,9 +619,8 @@ def test_grid_sweeps_two_settings_and_fills_gallery(app, visit):
     expect(page.locator("#rd-gallery-image .badge")).to_have_text("favorite")
     page.locator("#rd-only-favorites input").check()
     expect(images).to_have_count(1)
-    # In a page of its own: gradio logs the calls that leaving a page ends as errors.
-    link = page.get_by_role("link", name="Open these settings in Compare").get_attribute("href")
-    expect(visit(f"{app}{link}").locator("#rd-prompts textarea")).to_have_value("a yellow star")
+    page.get_by_role("link", name="Use these settings").click()
+    expect(page.locator("#rd-seeds textarea, #rd-seeds input")).to_have_value(re.compile("[78]"))
     page.click("#rd-delete")
     expect(page.locator("#rd-gallery")).to_contain_text("No images yet")
 
@@ -676,27 +633,20 @@ def test_tabs_are_accessible_to_screen_readers(app, visit):
     """By the rules of axe-core for WCAG 2 A and AA. Gradio's own parts are not judged."""
     page = visit(app)
     generate(page)
-    for name, wait in (
-        ("Compare", "#rd-board img"),
-        ("Grid", "#rd-grid-draw"),
-        ("Gallery", "#rd-gallery img"),
-        ("Arena", "#rd-pair img"),
-        ("Runs", "#rd-view .verdict"),
-        ("Train", "#rd-jobs .verdict"),
-    ):
+    for name, wait in TABS.items():
         open_tab(page, name)
         expect(page.locator(wait).first).to_be_visible()
         found = Axe().run(page, options={"runOnly": ["wcag2a", "wcag2aa"]}).response["violations"]
         assert not {rule["id"]: [node["html"] for node in rule["nodes"]] for rule in found}, name
 
 
-@pytest.mark.parametrize("viewport", [WIDE, NARROW], ids=["1280", "390"])
+@pytest.mark.parametrize("viewport", [WIDE, NARROW], ids=["1440", "390"])
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 @pytest.mark.slow
 def test_pages_are_responsive_and_follow_color_scheme(app, visit, viewport, scheme):
     page = visit(app, viewport, scheme)
     generate(page)
-    for name, wait in (("Compare", "#rd-board img"), ("Arena", "#rd-pair img"), ("Runs", "#rd-view .verdict")):
+    for name, wait in TABS.items():
         open_tab(page, name)
         expect(page.locator(wait).first).to_be_visible()
         assert page.evaluate("document.documentElement.scrollWidth") <= viewport["width"], name
@@ -708,28 +658,20 @@ def test_pages_are_responsive_and_follow_color_scheme(app, visit, viewport, sche
 @pytest.mark.slow
 def test_steps_slider_is_not_clipped(app, visit):
     page = visit(app)
-    for width in (390, 800, 1000, 1200, 1280):
+    expand_section(page, "#rd-more")
+    for width in (390, 800, 1000, 1200, 1440):
         page.set_viewport_size({"width": width, "height": 900})
         assert page.locator("#rd-steps").evaluate("block => block.scrollWidth - block.clientWidth") == 0, width
-
-
-@pytest.mark.slow
-def test_reward_weight_is_not_clipped(app, visit):
-    page = visit(app)
-    open_tab(page, "Train")
-    weight = page.locator("#rd-reward-weight-0 input")
-    weight.fill("0.25")
-    assert weight.evaluate("field => field.scrollWidth - field.clientWidth") == 0
 
 
 @pytest.mark.slow
 def test_empty_pages_show_instructions(runs, visit, tmp_path):
     with serve_app(tmp_path, base=str(runs.parent / "model")) as url:
         page = visit(url)
-        expect(page.locator("#rd-board")).to_contain_text("No images yet")
-        open_tab(page, "Runs")
-        expect(page.locator("#rd-view")).to_contain_text("No runs yet")
+        open_tab(page, "My LoRAs")
+        expect(page.locator("#rd-lora")).to_contain_text("No LoRAs yet")
         open_tab(page, "Compare")
+        expect(page.locator("#rd-board")).to_contain_text("Click Generate")
         generate(page, seeds="0")
         assert read_columns(page) == ["base"]
         page.close()  # before the server, which the page keeps calling

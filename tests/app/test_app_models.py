@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import shutil
 import threading
 import zipfile
 from io import BytesIO
@@ -169,6 +171,18 @@ def test_pickled_weights_are_not_read(tmp_path, models):
     models.loras["pickled"] = LoraFile(name="pickled", path=tmp_path / "pickled")
     with pytest.raises(WeightsError, match="no LoRA in safetensors"):
         generate_pixels(models, make_variant("pickled"))
+
+
+def test_replaced_lora_is_loaded_again(tmp_path, models, loras):
+    file = Path(shutil.copy(loras["one"] / ADAPTER_FILE, tmp_path))
+    os.utime(file, (1, 1))
+    models.add_lora(LoraFile(name="run", path=file))
+    generate_pixels(models, make_variant("run"))
+    old_id = models.compute_id(make_variant("run"))
+    file.unlink()
+    shutil.copy(loras["two"] / ADAPTER_FILE, file)
+    assert_same(generate_pixels(models, make_variant("run")), generate_pixels(models, make_variant("two")))
+    assert models.compute_id(make_variant("run")) != old_id
 
 
 def test_loras_with_same_name_have_distinct_ids(tmp_path, models):

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
-import re
 import shutil
+import sys
+import weakref
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
@@ -18,16 +19,16 @@ import torch
 from raftdiff.app import grid
 from raftdiff.app.comparison import ComparisonSettings, fill_image_settings
 from raftdiff.app.models import ImageSettings, LoraFile, ModelManager
-from raftdiff.app.runs import RunFolder, RunIndex, draw_run_charts
+from raftdiff.app.runs import RunFolder, RunIndex
 from raftdiff.app.state import AppConfig, AppState, load_app_state
 from raftdiff.app.tabs import pages
-from raftdiff.app.tabs.runs import RunsTab
-from raftdiff.assembly.build import build
+from raftdiff.app.tabs.lora import LoraTab, describe_stage
+from raftdiff.app.workspace import Workspace
 from raftdiff.config.loading import dump_saved_config
 from raftdiff.config.schema import ModelConfig, RewardConfig
 from raftdiff.core.errors import ConfigError, WeightsError
-from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.charts import build_round_curves
+from raftdiff.reporting.display import STAGE_FILE_ENV, create_display
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import append_metrics, read_metrics
 from raftdiff.storage.samples import SampleStore
@@ -52,20 +53,75 @@ def copied_runs(runs, tmp_path) -> RunIndex:
     return RunIndex(tmp_path / "runs")
 
 
-def test_run_verdict_and_charts_match_report(runs, monkeypatch):
-    run = RunIndex(runs).open("first")
-    result = run_rounds(build(run.config.model_copy(update={"output": str(runs)})), resume=True)
-    assert run.verdict == result.verdict
-    assert run.rounds == [1, 2]
-    assert run.state == "finished, 2 of 2 rounds" and run.lora == runs / "first" / "lora"
-    titles = {chart.title: chart.role for chart in draw_run_charts([run])}
-    assert titles["reward"] == "trained" and titles["jpeg"] == "trained"
-    assert titles["shapes-rating"] == "not trained on"
-    assert "training: loss" in titles
-    other = RunIndex(runs).open("first")
-    other.name = "second"
-    for chart in draw_run_charts([run, other]):
-        assert chart.title in titles and [drawing.label for drawing in chart.drawings] == ["first", "second"]
+@pytest.fixture
+def tab(copied_runs, runs) -> LoraTab:
+    tab = LoraTab(Workspace(AppConfig(runs=copied_runs.folder, base=str(runs.parent / "model")), "cpu"))
+    with gr.Blocks():
+        tab.build(gr.Button())
+    return tab
+
+
+def show(tab: LoraTab, name: str) -> str:
+    return "".join(value for value in tab._refresh(f"?tab=lora&run={name}", None).values() if isinstance(value, str))
+
+
+def click(tab: LoraTab, action: str, name: str) -> str:
+    summary, _ = tab._on_click(gr.EventData(None, {"id": action, "run": name}))
+    return summary
+
+
+def test_page_has_the_verdict_of_the_report(tab):
+    run = tab.workspace.runs.open("first")
+    assert run.result.verdict.summary in run.paths.report.read_text(encoding="utf-8")
+    assert run.result.verdict.summary in show(tab, "first")
+
+
+def test_keep_improving_adds_rounds_once(tab):
+    assert ">waiting<" in click(tab, "improve", "first")
+    assert tab.queue._command("first")[-3:] == ["resume", str(tab.queue.runs / "first"), "--rounds=4"]
+    with pytest.raises(ConfigError, match="still waiting"):
+        click(tab, "improve", "first")
+    assert ">finished<" in click(tab, "stop", "first")
+
+
+def test_run_that_is_stopped_while_waiting_can_be_resumed(tab, runs):
+    tab.queue.add(run_config(tab.queue.runs, "next", runs.parent / "model"))
+    assert ">stopped<" in click(tab, "stop", "next")
+    assert ">waiting<" in click(tab, "resume", "next")
+    assert Path(tab.queue._command("next")[-1]).is_file()
+
+
+def test_failed_run_shows_its_error(tab, monkeypatch):
+    monkeypatch.setattr(tab.queue, "_command", lambda name: [sys.executable, "-c", "exit('no memory')"])
+    click(tab, "improve", "first")
+    tab.queue.start_next()
+    tab.queue._processes[0].wait()
+    assert 'error">no memory<' in show(tab, "first")
+
+
+def test_stage_and_time_left_reach_the_app(tab, monkeypatch):
+    monkeypatch.setenv(STAGE_FILE_ENV, str(tab.queue.folder / "first" / "stage.json"))
+    run = tab.workspace.runs.open("first")
+    display = create_display(run.config)
+    display.on_round_end(replace(run.reports[1], costs=(replace(run.reports[1].costs[0], seconds=3 * 3600),)))
+    display.stage(2, "sample", 8)
+    assert describe_stage(tab.queue.read_stage("first")) == "Generating images · about 3 h left"
+
+
+def test_selecting_a_model_frees_the_previous_one(tab, tmp_path):
+    workspace = tab.workspace
+    workspace.load().generate_pair()
+    denoiser = weakref.ref(workspace.load().models.denoiser)
+    other = run_config(tmp_path, "other", save_model(tmp_path / "other"))
+    workspace.select(other)
+    assert denoiser() is None
+    assert workspace.load().votes.base == other.model.path
+    assert not workspace.load().models.loras
+    workspace.select(workspace.runs.open("first").config)
+    assert list(workspace.load().models.loras) == ["first"]
+    workspace.config = replace(workspace.config, host="0.0.0.0")
+    with pytest.raises(ConfigError, match="--base"):
+        workspace.select(other)
 
 
 def test_training_samples_are_charted_by_their_raw_scores(runs):
@@ -76,57 +132,25 @@ def test_training_samples_are_charted_by_their_raw_scores(runs):
     assert curves["samples/jpeg"].values == pytest.approx([fmean(values) for values in scores])
 
 
-def test_metric_has_one_chart_whatever_its_roles(runs):
-    run = RunIndex(runs).open("first")
-    offline = RunIndex(runs).open("first")
-    offline.name = "offline"
-    last = offline.reports[-1]
-    offline.reports[-1] = replace(last, evaluations=tuple(replace(each, is_offline=True) for each in last.evaluations))
-    for shown, role in (([offline], "judged by"), ([run, offline], "judged by or trained")):
-        assert [chart.role for chart in draw_run_charts(shown) if chart.title == "jpeg"] == [role]
-
-
-def test_train_tab_charts_rewards_loss_and_drift(runs):
-    run = RunIndex(runs).open("first")
-    run.reports[-1] = replace(run.reports[-1], training={"loss": 1.0, "drift": 0.1, "grad_norm": 2.0})
-    html = pages.render_training("first", {}, run, "")
-    titles = {title.strip() for title in re.findall(r'class="chart-title">([^<]+)', html)}
-    expected = {"reward", "jpeg", "samples: jpeg", "training: loss", "training: drift"}
-    assert titles == expected
-
-
 def test_grid_uses_same_seed_across_rounds(runs):
     rounds, rows = RunIndex(runs).open("first").list_samples_by_round()
     assert rounds == [0, 1, 2] and len(rows) == 4
     for _, samples in rows:
         assert len({sample.seed for sample in samples if sample}) == 1 and None not in samples
-    assert [text for text, _ in RunIndex(runs).open("first").list_samples_by_round(["a blue square"])[1]] == [
-        "a blue square"
-    ]
 
 
-def test_best_and_worst_samples_follow_scores(runs):
-    run = RunIndex(runs).open("first")
-    scores = SampleStore(run.path).read_scores(2)["jpeg"]
-    extremes = run.find_best_and_worst(2)
-    assert len(extremes) == 4
-    for text, best, worst in extremes:
-        values = [scores[s.id] for s in SampleStore(run.path).read_samples(2) if s.prompt.text == text]
-        assert best.scores["jpeg"] == max(values)
-        assert worst.scores["jpeg"] == min(values)
-    assert [text for text, _, _ in run.find_best_and_worst(1, ["a red circle"])] == ["a red circle"]
-
-
-def test_run_in_progress_is_recognized_and_updated(copied_runs):
+def test_run_in_progress_is_recognized_and_updated(copied_runs, tab):
     folder = copied_runs.folder / "first"
     (folder / "metrics.jsonl").write_bytes(b"".join((folder / "metrics.jsonl").read_bytes().splitlines(True)[:2]))
     shutil.rmtree(folder / "lora")
-    before = copied_runs.open("first")
-    assert before.state == "not finished, 1 of 2 rounds done"
+    assert ">stopped<" in show(tab, "first")
     with RunLock(folder):
-        assert copied_runs.open("first").state == "training, 1 of 2 rounds done"
-    append_metrics(folder / "metrics.jsonl", replace(read_metrics(folder / "metrics.jsonl")[1], round=2))
-    assert copied_runs.open("first").signature != before.signature
+        for text in (">training<", "1 of 2 rounds done", "Newest images"):
+            assert text in show(tab, "first")
+        signature = tab._refresh("?tab=lora", None)[tab.signature]
+        assert tab.details not in tab._refresh("?tab=lora", signature)
+        append_metrics(folder / "metrics.jsonl", replace(read_metrics(folder / "metrics.jsonl")[1], round=2))
+        assert tab.details in tab._refresh("?tab=lora", signature)
 
 
 def test_run_listing_is_confined_to_folder(copied_runs, tmp_path):
@@ -142,11 +166,11 @@ def test_run_listing_is_confined_to_folder(copied_runs, tmp_path):
             copied_runs.open(name)
 
 
-def test_names_and_messages_are_escaped(copied_runs):
-    run = copied_runs.open("first")
-    run.name = "<script>alert(1)</script>"
-    html = pages.render_runs([run], None, None)
-    assert "<script>" not in html and "&lt;script&gt;alert(1)" in html
+def test_names_and_messages_are_escaped(copied_runs, tab):
+    (copied_runs.folder / "first").rename(copied_runs.folder / "<u>")
+    html = show(tab, "<u>")
+    assert "<u>" not in html
+    assert "<h2>&lt;u&gt;" in html
     assert "<img src=x" not in pages.render_status("<img src=x onerror=alert(1)>", "error")
 
 
@@ -222,7 +246,7 @@ HOSTILE = {
 
 
 @pytest.mark.parametrize("kind", HOSTILE)
-def test_unreadable_run_does_not_affect_others(copied_runs, runs, kind):
+def test_unreadable_run_does_not_affect_others(copied_runs, runs, tab, kind):
     file, content = HOSTILE[kind]
     shutil.copytree(copied_runs.folder / "first", copied_runs.folder / "hostile")
     if content is None:
@@ -233,19 +257,9 @@ def test_unreadable_run_does_not_affect_others(copied_runs, runs, kind):
     app_state = load_state(copied_runs.folder, base=str(runs.parent / "model"))
     assert [lora.name for lora in app_state.loras] == ["first"]
     assert [note for note in app_state.warnings if note.startswith("Cannot read the run hostile: ")]
-    with gr.Blocks() as page, gr.Tab("Runs") as tab:
-        view = RunsTab(copied_runs)
-        view.build(page, tab)
-    shown = view._refresh("hostile", "(none)", "(all)", "(last)", None)
-    assert "error" in shown[view.view] and set(dict(shown[view.name].choices)) == {"first", "hostile"}
-    assert "error" not in view._refresh("first", "(none)", "(all)", "(last)", None)[view.view][:200]
-
-
-def test_round_without_weighted_reward_has_no_best_samples(copied_runs):
-    run = copied_runs.open("first")
-    rewards = [RewardConfig(name="jpeg", weight=0), RewardConfig(name="clip")]  # which has not scored yet
-    run.config = run.config.model_copy(update={"rewards": rewards, "combine": "worst-case"})
-    assert run.find_best_and_worst(1) == []
+    assert "status error" in show(tab, "hostile")
+    assert "run=first" in show(tab, "hostile")
+    assert "status error" not in show(tab, "first")
 
 
 def test_base_model_path_expands_tilde(runs, monkeypatch):
@@ -258,18 +272,18 @@ def test_round_axis_of_grid_generates_with_each_checkpoint(runs):
     models = ModelManager(ModelConfig(path=str(runs.parent / "model")), [lora], [])
 
     def generate(x: grid.Axis) -> list[torch.Tensor]:
-        start = ComparisonSettings(prompts=("a red circle",))
-        cells = grid.plan_grid(models, "a red circle", "first", start, x, (grid.NONE, ""))
+        start = ComparisonSettings(prompts=("a red circle",), loras=("first",), steps=2, guidance=1)
+        cells = grid.plan_grid(models, start, x, (grid.NONE, ""))
         [rows] = grid.generate_grid(cells, models)
         return [image.sample.image for image in rows[""].values()]
 
     images = generate((grid.ROUND, "1, 2"))
     [exported] = generate((grid.SEED, "0"))
-    assert_same(images.pop(RunIndex(runs).open("first").verdict.round - 1), exported)
+    assert_same(images.pop(RunIndex(runs).open("first").result.verdict.round - 1), exported)
     assert_different(images[0], exported)
 
 
-def test_request_and_grid_default_to_settings_of_the_run_that_trained_their_lora(copied_runs, runs):
+def test_request_defaults_to_settings_of_the_run_that_trained_its_lora(copied_runs, runs):
     model = runs.parent / "model"
     sampling = {"num_inference_steps": 3, "guidance_scale": 2.0, "sizes": [{"height": 24, "width": 16}]}
     make_run(copied_runs.folder, "tall", model, rounds=1, sampling=sampling)
@@ -286,5 +300,3 @@ def test_request_and_grid_default_to_settings_of_the_run_that_trained_their_lora
     assert fill(mix={"tall": 0.5}, steps=25) == replace(trained, steps=25)
     assert fill(loras=("first",)) == ImageSettings(steps=2, guidance=1.0)
     assert fill() == ImageSettings(steps=7)
-    cells = grid.plan_grid(models, "a", "tall", defaults, (grid.STEPS, "5"), (grid.NONE, ""))
-    assert [cell.image_settings for cell in cells[""].values()] == [replace(trained, steps=5)]

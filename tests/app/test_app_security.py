@@ -9,9 +9,11 @@ import http.client
 import io
 import json
 import os
+import shutil
 import signal
 import tempfile
 import threading
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlsplit
@@ -22,10 +24,14 @@ from gradio.state_holder import SessionState
 from gradio_client import Client
 from gradio_client.exceptions import AppError
 from PIL import Image
+from safetensors.torch import load
 
 from raftdiff.app import server
+from raftdiff.app.downloads import Downloads
 from raftdiff.app.gradio_patches import Page
+from raftdiff.app.runs import RunIndex
 from raftdiff.app.security import (
+    DOWNLOAD,
     FAILED_LOGIN_DELAY_S,
     MAX_PENDING_LOGINS,
     MAX_REQUEST_BYTES,
@@ -37,6 +43,7 @@ from raftdiff.app.security import (
     read_credentials,
 )
 from raftdiff.app.server import AppConfig, serve
+from raftdiff.app.workspace import Workspace
 from raftdiff.core.errors import ConfigError, StorageError
 from raftdiff.runtime.interrupts import Interrupted
 from support.timeouts import HANG_TIMEOUT_S
@@ -236,6 +243,12 @@ def test_content_is_hidden_before_login(runs, monkeypatch):
     with serve_app(runs, base=str(runs.parent / "model")) as url:
         for method, path in (("GET", "/config"), ("GET", "/gradio_api/info"), ("POST", "/gradio_api/queue/join")):
             assert request(url, method, path, {"Content-Type": "application/json"}, b"{}")[0] == 401
+        assert request(url, "GET", f"{DOWNLOAD}?run=first")[0] == 401
+        form = {"Content-Type": "application/x-www-form-urlencoded"}
+        _, headers, _ = request(url, "POST", "/login", form, b"username=someone&password=long-enough")
+        cookie = headers["set-cookie"].partition(";")[0]
+        assert request(url, "GET", f"{DOWNLOAD}?run=first", {"Cookie": cookie})[0] == 200
+        assert request(url, "GET", f"{DOWNLOAD}?run=first", {"Cookie": cookie + "x"})[0] == 401
         assert b"raftdiff demo" not in request(url, "GET", "/")[2] and b"first" not in request(url, "GET", "/")[2]
         with pytest.raises(Exception, match="(?i)auth|credential|401|login"):
             Client(url, auth=("someone", "wrong"), verbose=False)
@@ -303,6 +316,36 @@ def test_lora_upload_requires_training_permission(method, path):
     scope = {"method": method, "path": path, "headers": [(b"host", b"127.0.0.1")]}
     for uploads, answer in ((True, None), (False, (404, "not found"))):
         assert SecurityMiddleware(None, hosts={"127.0.0.1"}, served="", uploads=uploads)._check_request(scope) == answer
+
+
+def test_downloads_take_the_name_of_a_run(app, runs):
+    for query, file in (("run=first", "first.safetensors"), ("run=first&report=true", "report.html")):
+        _, headers, body = request(app, "GET", f"{DOWNLOAD}?{query}")
+        assert body == (runs / "first" / file).read_bytes()
+        assert headers["content-disposition"].startswith("attachment")
+    first, second = (load(request(app, "GET", f"{DOWNLOAD}?run=first&round={round}")[2]) for round in (1, 2))
+    assert all(name.startswith("lora_unet_") for name in first)
+    assert not all(first[name].equal(second[name]) for name in first)
+    for name in (runs / "first", "../runs/first", "first/lora", "first&round=3"):
+        assert request(app, "GET", f"{DOWNLOAD}?run={name}")[0] == 404
+
+
+def test_download_follows_no_link_out_of_its_run(runs, tmp_path):
+    folder = shutil.copytree(runs / "first", tmp_path / "first")
+    report = folder / "report.html"
+    report.symlink_to(report.rename(tmp_path / "outside.html"))
+    assert Downloads(RunIndex(tmp_path), tmp_path).respond("first", report=True).status_code == 404
+
+
+def test_exposed_app_has_no_event_that_trains_or_takes_a_model(runs, tmp_path):
+    handlers = {"_start", "_select_model", "_on_click", "_train"}
+    for allow_training, expected in ((True, handlers), (False, set())):
+        config = AppConfig(
+            runs=tmp_path, base=str(runs.parent / "model"), host="0.0.0.0", allow_training=allow_training
+        )
+        with ExitStack() as stack:
+            page = server.build_page(Workspace(config, "cpu"), tmp_path, stack)
+        assert handlers & {function.name for function in page.fns.values()} == expected
 
 
 def test_other_http_methods_are_rejected(app):
@@ -427,6 +470,8 @@ def read_events(app: str, session: str) -> bytes:
 
 def test_event_handlers_raise_no_traceback(app, capfd):
     functions = json.loads(request(app, "GET", "/config")[2])["dependencies"]
+    in_browser = next(function for function in functions if not function["backend_fn"])
+    functions = [function for function in functions if function["backend_fn"]] + [in_browser]
     assert len(functions) > 40
     for value in ("[/x]", None, []):
         for function in functions:
@@ -456,11 +501,10 @@ def test_open_page_does_not_leak_memory(app):
         return sum(type(thing) is gr.Dropdown for thing in gc.get_objects())
 
     page = json.loads(request(app, "GET", "/config")[2])
-    [menu] = [part["id"] for part in page["components"] if part["props"].get("elem_id") == "rd-run"]
-    [refresh] = [function["id"] for function in page["dependencies"] if menu in function["inputs"]]
+    [refresh] = [function["id"] for function in page["dependencies"] if function["api_name"] == "_open"]
     counts = []
     for _ in range(4):
-        start_function(app, refresh, [None, "(none)", "(all)", "(last)", None], "stays-open")
+        start_function(app, refresh, ["?prompt=a", [], None, None], "stays-open")
         assert b'"success":true' in read_events(app, "stays-open")
         counts.append(menus())
     assert counts[-1] <= counts[0]

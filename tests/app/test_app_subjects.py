@@ -1,24 +1,20 @@
-"""The Arena, the Grid and training on votes, with a subject's LoRA and with models that take other inputs than text."""
+"""The arena, the grid and training on votes, with a subject's LoRA and with models that take other inputs than text."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
-import gradio as gr
 import pytest
 
 from raftdiff.app.arena.arena import Arena
 from raftdiff.app.arena.votes import VoteStore
 from raftdiff.app.comparison import ComparisonSettings
-from raftdiff.app.grid import SEED, STEPS
+from raftdiff.app.grid import SEED, STEPS, plan_grid
 from raftdiff.app.models import ImageSettings, LoraFile, ModelManager
-from raftdiff.app.runs import RunIndex
-from raftdiff.app.tabs.grid import GridTab
-from raftdiff.app.training.form import ConfigTemplates
+from raftdiff.app.state import AppConfig
 from raftdiff.app.training.queue import TrainingQueue
-from raftdiff.app.training.votes import VoteTraining
+from raftdiff.app.training.templates import ConfigTemplates
+from raftdiff.app.training.votes import start_vote_run
 from raftdiff.assembly.build import build
 from raftdiff.config.loading import load_config
 from raftdiff.config.overrides import override_config
@@ -51,9 +47,9 @@ def build_vote_run(folder: Path, model: ModelConfig, prompts: list[Prompt]) -> R
     arena = make_arena(folder, ModelManager(model, [], prompts=prompts), prompts)
     arena.votes.record(arena.generate_pair().token, "left")
     vote_for_red(arena.votes, 49)
-    runs = RunIndex(folder / "runs")
-    training = VoteTraining(arena, ConfigTemplates(runs, [], model), TrainingQueue(runs.folder, ["cpu"]))
-    config = load_config(training.queue.folder / training.start() / "run.yaml")
+    queue = TrainingQueue(folder / "runs", ["cpu"])
+    name = start_vote_run(arena, ConfigTemplates(AppConfig(runs=queue.runs), model), queue)
+    config = load_config(queue.folder / name / "run.yaml")
     config.rewards[0].options["model"] = "shapes"
     return build(override_config(config, evaluation={"held_out_rewards": []}))
 
@@ -63,18 +59,16 @@ def test_arena_adds_the_triggers_of_the_models_in_a_pair(lora, tmp_path):
     arena = make_arena(tmp_path, models, [Prompt(text="at sea")])
     assert arena.generate_pair().prompt == "at sea"
     models.add_lora(lora)
-    arena.switch_model(lora.name)
+    arena = Arena(models, arena.votes, [Prompt(text="at sea")], arena.settings, current_model=lora.name)
     assert arena.generate_pair().prompt == "zwx dog, at sea"
 
 
 def test_grid_shows_the_prompt_with_its_trigger_and_without_weights(lora):
     models = ModelManager(ModelConfig(path="tiny"), [lora], pipeline=make_tiny_pipeline())
-    gallery: Any = SimpleNamespace(add=lambda images: None)
-    view = GridTab(models, ComparisonSettings(prompts=("at sea",), steps=2), gallery)
-    with gr.Blocks() as page, gr.Tab() as tab:
-        view.build(page, tab)
-    updates = list(view._generate("at (sea:1.2)", lora.name, STEPS, "2", SEED, "0", gr.Request(session_hash="a")))
-    assert ">zwx dog, at sea<" in str(updates[1][view.results])
+    grid = plan_grid(
+        models, ComparisonSettings(prompts=("at (sea:1.2)",), loras=(lora.name,)), (STEPS, "2"), (SEED, "0")
+    )
+    assert grid["seed 0"]["steps 2"].prompts == ("zwx dog, at sea",)
 
 
 def test_prompt_with_a_trigger_keeps_its_input_image(lora):

@@ -2,140 +2,179 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 import time
-from operator import attrgetter
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import gradio as gr
 import pytest
+import torch
+from safetensors.torch import save_file
 
 from raftdiff.app.arena.arena import Arena
-from raftdiff.app.arena.votes import VoteStore
-from raftdiff.app.device import DeviceQueue, SessionRequests
-from raftdiff.app.models import ImageSettings, ModelManager
+from raftdiff.app.models import ImageSettings
 from raftdiff.app.runs import RunIndex
-from raftdiff.app.tabs.arena import ArenaTab
+from raftdiff.app.state import AppConfig
 from raftdiff.app.tabs.compare import CompareTab
-from raftdiff.app.tabs.train import TrainTab
-from raftdiff.app.training.form import (
-    FORM_FIELDS,
-    NO_TRIGGER,
-    ConfigTemplates,
-    apply_form,
-    describe_reward,
-    format_prompt_source,
-)
+from raftdiff.app.tabs.start import StartTab
+from raftdiff.app.tabs.vote import VoteTab
+from raftdiff.app.training.form import JUDGE, NO_TRIGGER
 from raftdiff.app.training.queue import TrainingQueue
-from raftdiff.app.training.votes import VoteTraining
-from raftdiff.assembly.resolve import resolve
+from raftdiff.app.training.templates import ConfigTemplates, get_goal
+from raftdiff.app.workspace import Workspace
 from raftdiff.config.loading import dump_saved_config, load_config, load_preset
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError
-from raftdiff.core.types import Prompt
 from raftdiff.data.references import load_references
 from support.references import BLUE, RED, read_training_captions, write_examples
-from support.tiny_app import save_model, vote_for_red
-from support.tiny_runs import make_tiny_pipeline
+from support.tiny_app import save_model, vote_for_red, write_lora
 
 
-@pytest.fixture
-def templates(tmp_path) -> ConfigTemplates:
-    (tmp_path / "mine.yaml").write_text("{name: mine, prompts: {source: [a dog]}, rewards: [{name: jpeg}]}")
-    return ConfigTemplates(RunIndex(tmp_path / "runs"), [tmp_path / "mine.yaml"], ModelConfig())
-
-
-def submit_form(templates: ConfigTemplates, start: str, sent: str | None = None, **changes: Any) -> RunConfig:
-    """Send the form as it is filled in for a configuration, with changes, or with another start."""
-    config = templates.all()[start]
-    form: dict[str, Any] = {
-        "name": "new",
-        "model": config.model.path,
-        "algorithm": config.algorithm.name,
-        "prompts": format_prompt_source(config.prompts.source),
-        "held_out": format_prompt_source(config.evaluation.prompts),
-        "rewards": [(describe_reward(reward), reward.weight) for reward in config.rewards],
-        "settings": {key: attrgetter(key)(config) for key, _, _ in FORM_FIELDS},
-    }
-    return apply_form(templates, sent or start, **form | changes)
-
-
-def test_unchanged_form_keeps_config(templates):
-    expected = load_preset("demo").model_copy(update={"name": "new", "output": str(templates.runs.folder)})
-    assert submit_form(templates, "preset demo") == expected
-
-
-def test_form_changes_rewards_prompts_and_numbers(templates):
-    rewards = [("shapes-rating", 2.0), ("clip (model shapes)", 0.5)]
-    settings = {key: attrgetter(key)(load_preset("demo")) for key, _, _ in FORM_FIELDS} | {
-        "sampling.samples_per_prompt": 3
-    }
-    changed = submit_form(
-        templates, "preset demo", rewards=rewards, prompts="a cat\n\n a dog ", held_out="", settings=settings
+def open_form(folder: Path, **options: Any) -> StartTab:
+    """Build the start page, without loading a model."""
+    config = AppConfig(runs=folder / "runs", **options)
+    workspace: Any = SimpleNamespace(
+        config=config, runs=RunIndex(config.runs), queue=TrainingQueue(config.runs, ["cpu"])
     )
-    assert changed.prompts.source == ["a cat", "a dog"] and changed.evaluation.prompts is None
-    assert [(r.name, r.weight, r.options) for r in changed.rewards] == [
-        ("shapes-rating", 2.0, {}),
-        ("clip", 0.5, {"model": "shapes"}),
-    ]
-    assert [r.name for r in changed.evaluation.held_out_rewards] == ["shapes-oracle"]  # the other one is trained on now
-    assert changed.sampling.samples_per_prompt == 3 and changed.training == load_preset("demo").training
+    tab = StartTab(workspace, ConfigTemplates(config, ModelConfig()), folder)
+    with gr.Blocks() as page:
+        tab.build(page, page.load(lambda: None))
+    return tab
 
 
-def test_other_algorithm_inherits_given_settings_of_run_but_not_its_recipe(templates, tmp_path):
-    examples = {"path": write_examples(tmp_path / "images", 2, RED)}
-    training = {"batch_size": 4}  # which the recipe would have chosen too
-    given = RunConfig(name="dog", output=templates.runs.folder, algorithm="sft", references=examples, training=training)
-    given.folder.mkdir(parents=True)
-    given.paths.config.write_text(dump_saved_config(resolve(given)))
-    given.paths.given_config.write_text(dump_saved_config(given))
-    changed = submit_form(templates, "run dog", algorithm="raft")
-    assert changed.training == given.training
-    assert changed.evaluation.min_diversity == given.evaluation.min_diversity
+@pytest.fixture(scope="module")
+def tab(tmp_path_factory) -> StartTab:
+    return open_form(tmp_path_factory.mktemp("form"))
 
 
-def open_form(templates: ConfigTemplates, template: str) -> tuple[TrainTab, list[Any]]:
-    """Build the Train tab, and return it with the values that a browser sends for an unchanged template."""
-    with gr.Blocks() as page, gr.Tab("Train") as tab:
-        view = TrainTab(
-            templates, TrainingQueue(templates.runs.folder, ["cpu"]), DeviceQueue(), templates.runs.folder.parent
-        )
-        view.build(page, tab)
-    updates = view._fill_form(template) | {view.template: template}
-    values = [updates.get(field) for field in view.form]
-    return view, [value.value if isinstance(value, gr.Dropdown) else value for value in values]
+def fill(tab: StartTab, **values: Any) -> dict:
+    """Return what a browser sends, after the fields with these names or dotted keys were changed."""
+    form = {field: field.value or "" for field in tab.form} | {tab.goal: "reward"}
+    return form | {tab.settings.get(name) or getattr(tab, name): value for name, value in values.items()}
 
 
-def test_template_replaces_trigger_only_without_dropped_images(templates):
-    view, _ = open_form(templates, "preset demo")
-    assert view._fill_form("preset sdxl-like")[view.trigger] == ""
-    assert view.trigger not in view._fill_form("preset sdxl-like", ["dog.png"])
+def write_photos(folder: Path, color: tuple[int, int, int] = RED, caption: str = "") -> list[str]:
+    for image in list(write_examples(folder, 3, color).iterdir()):
+        if caption:
+            image.with_suffix(".txt").write_text(caption.format(image.stem))
+    return [str(file) for file in folder.iterdir()]
+
+
+def test_unchanged_form_keeps_config(tab):
+    assert tab._read_form(fill(tab)) == load_preset("demo").model_copy(
+        update={"output": str(tab.workspace.runs.folder)}
+    )
+
+
+def test_form_changes_rewards_prompts_and_numbers(tab):
+    config = tab._read_form(fill(tab, reward="clip", weights="shapes-rating=2", prompts="a cat\n\n a dog ", rounds="3"))
+    assert config.prompts.source == ["a cat", "a dog"]
+    assert config.evaluation.prompts is None
+    assert [(reward.name, reward.weight) for reward in config.rewards] == [("clip", 1), ("shapes-rating", 2)]
+    assert config.rewards[0].options["model"] == "shapes"
+    assert "shapes-rating" not in [judge.name for judge in config.evaluation.held_out_rewards]
+    assert config.rounds == 3
+
+
+def test_judge_is_asked_about_the_principle(tab):
+    [judge] = tab._read_form(fill(tab, reward=JUDGE, principle="It is {blue}.")).rewards
+    assert "It is {blue}?" in judge.options["question"]
+    assert "{prompt}" in judge.options["question"]
+
+
+def test_each_model_has_a_template_for_each_goal(tab):
+    for model in tab.templates.list_choices():
+        steps = tab.templates.find("reward", model).sampling.num_inference_steps
+        for goal in ("reward", "votes", "photos"):
+            config = tab.templates.find(goal, model)
+            assert (get_goal(config), config.model.path, config.sampling.num_inference_steps) == (goal, model, steps)
+
+
+def test_checkpoint_takes_the_preset_of_its_family(tab, tmp_path):
+    path = tmp_path / "mine.safetensors"
+    save_file({"model.diffusion_model.label_emb.0.0.weight": torch.zeros(1, 2816)}, path)
+    config = tab.templates.find("reward", f'"{path}"')
+    preset = load_preset("sdxl-taste")
+    assert (config.model.path, config.model.config) == (str(path), preset.model.path)
+    assert config.sampling == preset.sampling
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"prompts": "shapes:open/144/11\na cat"}, "names a set of prompts"),
+        ({"held_out": "packaged:train\na cat"}, "names a set of prompts"),
+        ({"prompts": "secret.txt"}, "lists files instead of prompts"),
+        ({"model": "/no/such/model"}, "no such folder"),
+        ({"model": "model.ckpt"}, "pickle"),
+        ({"weights": "math:sqrt"}, "there is no reward"),
+        ({"algorithm": "math:sqrt"}, "--allow-code"),
+        ({"name": "../elsewhere"}, "not a folder name"),
+        ({"rounds": "many"}, "rounds"),
+        ({"reward": JUDGE}, "principle"),
+        ({"goal": "photos"}, "photos"),
+        ({"goal": "photos", "disliked": ["0.png"]}, "disliked"),
+    ],
+)
+def test_invalid_form_is_rejected(tab, values, message):
+    with pytest.raises(RaftdiffError, match=message):
+        tab._read_form(fill(tab, **values))
+
+
+def test_typed_prompt_is_never_read_as_a_file(tab, tmp_path):
+    secret = tmp_path / "my secret.txt"
+    secret.write_text("a secret")
+    assert tab._read_form(fill(tab, prompts=str(secret))).prompts.source == [str(secret)]
+
+
+def test_typed_model_runs_no_code(tab, tmp_path):
+    (tmp_path / "model_index.json").write_text(json.dumps({"_class_name": ["custom", "CustomPipeline"]}))
+    (tmp_path / "custom.py").write_text(f"open({str(tmp_path / 'imported')!r}, 'w').close()")
+    assert "CustomPipeline" in tab._show_template(fill(tab, model=str(tmp_path)))[tab.model_error]
+    assert not (tmp_path / "imported").exists()
 
 
 @pytest.mark.integration
-def test_dropped_images_outlast_the_uploads(templates, tmp_path):
-    view, values = open_form(templates, "preset sdxl-like")
-    files = [*write_examples(tmp_path / "a", 2, RED).iterdir(), *write_examples(tmp_path / "b", 2, BLUE).iterdir()]
-    values[view.form.index(view.liked)] = [str(file) for file in files]  # each name is there twice
-    view._read_form(values)
-    assert not templates.runs.folder.exists()  # an estimate copies nothing
-    config = view._read_form(values, keep_uploads=True)
+@pytest.mark.parametrize("exposed", [{"host": "0.0.0.0"}, {"allow_hosts": ["proxy.example.org"]}])
+def test_exposed_app_takes_paths_only_from_its_model_folders(tmp_path, monkeypatch, exposed):
+    monkeypatch.chdir(tmp_path)
+    allowed = save_model(tmp_path / "models" / "mine")
+    private = save_model(tmp_path / "private" / "model")
+    (tmp_path / "models" / "link").symlink_to(private)
+    templates = ConfigTemplates(AppConfig(model_folders=[Path("models")], **exposed), ModelConfig())
+    assert templates.find("reward", str(allowed)).model.path == str(allowed)
+    for path in (str(private), "private/model", "models/../private/model", "models/link", "/no/such/model"):
+        with pytest.raises(ConfigError, match="--model-folder"):
+            templates.find("reward", path)
+
+
+@pytest.mark.integration
+def test_dropped_images_outlast_the_uploads(tmp_path):
+    tab = open_form(tmp_path)
+    files = write_photos(tmp_path / "a") + write_photos(tmp_path / "b", BLUE)  # each name is there twice
+    form = fill(tab, goal="photos", liked=files, disliked=write_photos(tmp_path / "c", (90, 90, 90)))
+    tab._read_form(form)
+    assert not (tmp_path / "runs").exists()  # an estimate copies nothing
+    config = tab._read_form(form, keep_uploads=True)
     for file in files:
-        file.unlink()
-    assert len(load_references(config.references).liked) == 4
+        os.unlink(file)
+    references = load_references(config.references)
+    assert (len(references.liked), len(references.disliked)) == (6, 3)
 
 
-def test_app_deletes_dropped_images_once_no_run_needs_them(templates, tmp_path):
-    view, values = open_form(templates, "preset sdxl-like")
-    values[view.form.index(view.liked)] = [str(file) for file in write_examples(tmp_path / "a", 2, RED).iterdir()]
-    config = view._read_form(values, keep_uploads=True)
+@pytest.mark.integration
+def test_app_deletes_dropped_images_once_no_run_needs_them(tmp_path):
+    tab = open_form(tmp_path)
+    queue = tab.workspace.queue
+    config = tab._read_form(fill(tab, goal="photos", liked=write_photos(tmp_path / "a")), keep_uploads=True)
     examples = Path(config.references.path)
 
     def is_kept_by_next_app() -> bool:
-        open_form(templates, "preset sdxl-like")
+        StartTab(tab.workspace, tab.templates, tmp_path)
         return examples.exists()
 
     assert is_kept_by_next_app()
@@ -143,10 +182,10 @@ def test_app_deletes_dropped_images_once_no_run_needs_them(templates, tmp_path):
     os.utime(examples, (yesterday, yesterday))
     assert is_kept_by_next_app()  # its run may have failed before it saved anything
     os.utime(examples, (0, 0))
-    view.queue.add(config)
+    queue.add(config)
     assert is_kept_by_next_app()
     config.folder.mkdir()
-    (view.queue.folder / config.name / "run.yaml").rename(config.paths.config)
+    (queue.folder / config.name / "run.yaml").rename(config.paths.config)
     assert is_kept_by_next_app()
     moved = config.folder.with_name("old") / config.name
     moved.parent.mkdir()
@@ -160,87 +199,27 @@ def test_app_deletes_dropped_images_once_no_run_needs_them(templates, tmp_path):
 
 
 @pytest.mark.integration
-def test_dropped_captions_and_trigger_reach_the_data(templates, tmp_path):
-    view, values = open_form(templates, "preset sdxl-like")
-    folder = write_examples(tmp_path / "a", 3, RED)
-    for image in list(folder.iterdir()):
-        image.with_suffix(".txt").write_text("on a desk")
-    files = [str(file) for file in folder.iterdir()]
-    values[view.form.index(view.liked)] = files
-    values[view.form.index(view.trigger)] = " sks "
-    assert read_training_captions(view._read_form(values)) == ["sks, on a desk"] * 2  # one is held out
-
-    values[view.form.index(view.liked)] = [*files, str(write_examples(tmp_path / "b", 1, BLUE) / "0.png")]
-    with pytest.raises(DataError, match=r"0\.png"):
-        view._read_form(values)
+def test_dropped_captions_and_trigger_reach_the_data(tab, tmp_path):
+    files = write_photos(tmp_path / "a", caption="on a desk")
+    config = tab._read_form(fill(tab, goal="photos", liked=files, trigger=" sks "))
+    assert read_training_captions(config) == ["sks, on a desk"] * 2  # one is held out
+    with pytest.raises(DataError, match=r"\d\.png"):
+        tab._read_form(fill(tab, goal="photos", liked=files + write_photos(tmp_path / "b", BLUE)))
 
 
 @pytest.mark.integration
-def test_shared_tags_are_offered_as_triggers(templates, tmp_path):
-    view, values = open_form(templates, "preset sdxl-like")
-    assert view._offer_triggers(*values).visible is False
-    folder = write_examples(tmp_path / "a", 3, RED)
-    for image in list(folder.iterdir()):
-        image.with_suffix(".txt").write_text(f"1girl, mirelle, place {image.stem}")
-    values[view.form.index(view.liked)] = [str(file) for file in folder.iterdir()]
-    assert [value for _, value in view._offer_triggers(*values).choices] == ["1girl", "mirelle", NO_TRIGGER]
+def test_shared_tags_are_offered_as_triggers(tab, tmp_path):
+    form = fill(tab, goal="photos", liked=write_photos(tmp_path, caption="1girl, mirelle, place {}"))
+    assert [value for _, value in tab._show_photos(form)[tab.trigger].choices] == ["1girl", "mirelle", NO_TRIGGER]
     with pytest.raises(ConfigError, match="choose the trigger"):
-        view._start(*values)
+        tab._read_form(form)
     for choice, triggers in (("mirelle", ["mirelle"]), (NO_TRIGGER, [])):
-        values[view.form.index(view.trigger)] = choice
-        assert view._read_form(values).triggers == triggers
-
-
-def test_trigger_without_images_is_rejected(templates):
-    view, values = open_form(templates, "preset demo")
-    values[view.form.index(view.trigger)] = "sks"
-    with pytest.raises(ConfigError, match="trigger"):
-        view._read_form(values)
-
-
-def test_disliked_images_alone_are_rejected(templates, tmp_path):
-    view, values = open_form(templates, "preset demo")
-    values[view.form.index(view.disliked)] = [str(file) for file in write_examples(tmp_path / "a", 2, RED).iterdir()]
-    with pytest.raises(ConfigError, match="disliked"):
-        view._read_form(values)
-
-
-def test_form_keeps_all_rewards_of_template(tmp_path):
-    rewards = [{"name": "jpeg", "label": f"jpeg-{weight}", "weight": weight} for weight in range(1, 8)]
-    path = tmp_path / "many.yaml"
-    path.write_text(f"{{prompts: {{source: [a dog]}}, rewards: {rewards}}}")
-    view, values = open_form(ConfigTemplates(RunIndex(tmp_path / "runs"), [path], ModelConfig()), "file many.yaml")
-    assert [reward.weight for reward in view._read_form(values).rewards] == [1, 2, 3, 4, 5, 6, 7]
+        assert tab._read_form(form | {tab.trigger: choice}).triggers == triggers
 
 
 @pytest.mark.parametrize("key", ["rounds", "sampling.samples_per_prompt"])
-def test_live_estimate_skips_very_large_runs(templates, key):
-    view, values = open_form(templates, "preset demo")
-    keys = [key for key, _, _ in FORM_FIELDS]
-    field = view.settings[keys.index(key)]
-    values[view.form.index(field)] = 1_025
-    assert "too large" in view._update_estimate(*values)
-
-
-def test_form_rejects_paths_models_and_code(templates, tmp_path):
-    secret = tmp_path / "my secret.txt"  # with a space, it could be a prompt
-    secret.write_text("a secret")
-    assert submit_form(templates, "file mine.yaml", prompts=str(secret)).prompts.source == [
-        str(secret)
-    ]  # a prompt, not a file
-    for changes, message in (
-        ({"prompts": "secret.txt"}, "lists files instead of prompts"),
-        ({"model": str(tmp_path)}, "there is no model"),
-        ({"rewards": [("os:system", 1.0)]}, "there is no reward"),
-        ({"algorithm": "os:system"}, "--allow-code"),
-        ({"name": "../elsewhere"}, "not a folder name"),
-        ({"rewards": [("preference", 1.0)]}, "needs the option 'path'"),
-    ):
-        with pytest.raises(RaftdiffError, match=message):
-            submit_form(templates, "file mine.yaml", **changes)
-    for start in (str(secret), f"file {secret.name}", "run ../x", "preset ../../x"):
-        with pytest.raises(ConfigError, match="there is no configuration"):
-            submit_form(templates, "file mine.yaml", sent=start)
+def test_live_estimate_skips_very_large_runs(tab, key):
+    assert "too large" in tab._render_estimate(fill(tab, **{key: "1025"}))
 
 
 WAIT_FOR_STOP = "import time; from raftdiff.runtime import interrupts; interrupts.watch_stop_file(); time.sleep(60)"
@@ -253,7 +232,7 @@ def sleeping_processes(monkeypatch) -> None:
 
 
 def list_queue(queue: TrainingQueue) -> list[tuple]:
-    return [(run.name, run.device, run.ahead) for run in queue.list_runs().values()]
+    return [(run.name, run.device, run.ahead) for run in queue.list_runs().values() if run.state != "ended"]
 
 
 def wait_for_device(queue: TrainingQueue) -> None:
@@ -310,89 +289,98 @@ def test_training_process_gets_free_gpu(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def training(tmp_path) -> VoteTraining:
-    model = ModelConfig(path=str(save_model(tmp_path / "model")))
-    runs, prompts = RunIndex(tmp_path / "runs"), [Prompt(text=f"picture {i}") for i in range(30)]
-    votes, settings = VoteStore(runs.folder / "votes.sqlite", model.path), ImageSettings(steps=3, guidance=2.0)
-    arena = Arena(ModelManager(model, [], pipeline=make_tiny_pipeline()), votes, prompts, settings)
-    return VoteTraining(arena, ConfigTemplates(runs, [], model), TrainingQueue(runs.folder, ["cpu"]))
+def voting(tmp_path) -> VoteTab:
+    workspace = Workspace(AppConfig(runs=tmp_path / "runs", base=str(save_model(tmp_path / "model"))), "cpu")
+    workspace.load().settings = ImageSettings(steps=3, guidance=2.0)
+    workspace.vote_on(None, [f"picture {index}" for index in range(30)])
+    tab = VoteTab(workspace, ConfigTemplates(workspace.config, workspace.model), tmp_path)
+    with gr.Blocks() as page:
+        tab.build(page, gr.Button())
+    return tab
+
+
+def train_on_votes(tab: VoteTab) -> RunConfig:
+    name = tab._train().rpartition("=")[2]
+    return load_config(tab.workspace.queue.folder / name / "run.yaml")
 
 
 @pytest.mark.integration
-def test_votes_start_raft_on_the_arena_prompts(training):
-    votes, queue, model = training.arena.votes, training.queue, training.arena.models.model
-    vote_for_red(votes, 30)
-    assert training.poll() == "Votes with a winner: 30. Training needs 20 more."
+def test_votes_start_one_run_on_the_arena_prompts(voting):
+    arena = voting.workspace.refresh()
+    vote_for_red(arena.votes, 30)
     with pytest.raises(DataError, match="20 more .*30 so far"):
-        training.start()
-    vote_for_red(votes, 30)
-    assert training.start() == "votes" and "'votes' is waiting" in training.poll()
-    config = load_config(queue.folder / "votes" / "run.yaml")
-    assert (config.algorithm.name, config.model.path) == ("raft", model.path)
-    assert config.rewards == [config.vote_reward]
+        train_on_votes(voting)
+    vote_for_red(arena.votes, 20)
+    config = train_on_votes(voting)
+    assert train_on_votes(voting) == config
+    assert voting.workspace.queue.list_active() == ["votes"]
+    assert config.model.path == arena.models.model.path
+    assert config.vote_reward in config.rewards
     assert (config.sampling.num_inference_steps, config.sampling.guidance_scale) == (3, 2.0)
-    assert config.evaluation.prompts == training.arena.held_out_prompts
-    assert sorted([*config.prompts.source, *config.evaluation.prompts]) == sorted(training.arena.prompts)
+    assert config.evaluation.prompts == arena.held_out_prompts
+    assert sorted([*config.prompts.source, *config.evaluation.prompts]) == sorted(arena.prompts)
 
 
 @pytest.mark.integration
-def test_votes_on_a_single_prompt_take_more_seeds(training):
-    arena = training.arena
-    training.arena = Arena(arena.models, arena.votes, [Prompt(text="a fox")], arena.settings)
-    vote_for_red(arena.votes, 50)
-    config = load_config(training.queue.folder / training.start() / "run.yaml")
+def test_further_votes_continue_the_lora_and_test_it_against_its_predecessor(voting):
+    workspace = voting.workspace
+
+    def finish(config: RunConfig) -> Arena:
+        workspace.queue.stop(config.name)
+        write_lora(config.paths.lora, config.seed)
+        config.paths.config.write_text(dump_saved_config(config))
+        config.paths.given_config.write_text(dump_saved_config(config))
+        config.paths.metrics.touch()
+        return workspace.refresh()
+
+    vote_for_red(workspace.load().votes, 50)
+    first = train_on_votes(voting)
+    arena = finish(first)
+    with pytest.raises(DataError, match="50 more"):
+        train_on_votes(voting)
+    vote_for_red(arena.votes, 50, arena.models.compute_id(arena.current_model))
+    second = train_on_votes(voting)
+    assert Path(second.adapter.init_from) == first.paths.lora
+    assert second.seed != first.seed
+    pair = finish(second).generate_pair()
+    assert {side.model.partition("@")[0] for side in (pair.left, pair.right)} == {"votes", "votes-2"}
+
+
+@pytest.mark.integration
+def test_votes_on_a_single_prompt_take_more_seeds(voting):
+    voting.workspace.vote_on(None, ["a fox"])
+    vote_for_red(voting.workspace.load().votes, 50)
+    config = train_on_votes(voting)
     assert (config.sampling.samples_per_prompt, config.evaluation.seeds_per_prompt) == (32, 16)
 
 
 @pytest.mark.integration
-def test_arena_reports_waiting_for_memory_during_training(training, sleeping_processes, monkeypatch, tmp_path):
+def test_arena_reports_waiting_for_memory_during_training(voting, monkeypatch, tmp_path):
     def no_room(on_status: Any) -> None:
         raise ConfigError("the device ran out of memory with one image")
 
-    monkeypatch.setattr(training.arena, "generate_pair", no_room)
-    with gr.Blocks() as page, gr.Tab("Arena") as tab:
-        view = ArenaTab(training.arena, tmp_path, training)
-        view.build(page, tab)
-    request: Any = SimpleNamespace(session_hash="one")
+    monkeypatch.setattr(voting.workspace.load(), "generate_pair", no_room)
+    request = gr.Request(session_hash="one")
     with pytest.raises(ConfigError, match="out of memory"):
-        [*view._show_next("", request)]
-    vote_for_red(training.arena.votes, 60)
-    name = training.start()
-    training.queue.start_next()
-    try:
-        assert f"{name!r} is training" in training.poll()
-        *_, shown = view._show_next("", request)
-        assert "Waiting for the training" in shown[view.pair] and "out of memory" in shown[view.pair]
-    finally:
-        training.queue.stop(name)
-        wait_for_device(training.queue)
-
-
-def test_run_trains_and_resumes(tmp_path):
-    queue = TrainingQueue(tmp_path, ["cpu"])
-    assert queue._command("new")[1:] == ["-m", "raftdiff.train", str(tmp_path / ".training/new/run.yaml")]
-    (tmp_path / "new").mkdir()
-    (tmp_path / "new" / "config.yaml").touch()
-    assert queue._command("new")[1:] == ["-m", "raftdiff", "resume", str(tmp_path / "new")]
+        list(voting._vote("left", "", "", "", request))
+    voting.workspace.queue.add(RunConfig(output=str(tmp_path)))
+    *_, shown = voting._vote("left", "", "", "", request)
+    assert "Waiting for the training" in shown[voting.pair]
 
 
 def test_config_password_is_hidden_and_run_rejected(tmp_path):
     options = {"base_url": "https://me:sesame@example.com/v1", "reward": "clip"}
     (tmp_path / "mine.yaml").write_text(f"rewards: [{{name: remote, options: {options}}}]")
-    templates = ConfigTemplates(RunIndex(tmp_path / "runs"), [tmp_path / "mine.yaml"], ModelConfig())
-    assert "sesame" not in " ".join(
-        [*templates.rewards(), format_prompt_source("sftp://me:sesame@example.com/prompts.parquet")]
-    )
-    with pytest.raises(ConfigError, match="^rewards.0.options.base_url has a password"):
-        submit_form(templates, "file mine.yaml")
+    tab = open_form(tmp_path, configs=[tmp_path / "mine.yaml"])
+    message = tab._render_estimate(fill(tab))
+    assert "base_url has a password" in message
+    assert "sesame" not in message
 
 
 @pytest.mark.integration
-def test_text_reward_is_rejected_without_side_effects(templates, tmp_path):
-    models = ModelManager(ModelConfig(), [], pipeline=make_tiny_pipeline())
-    tab = CompareTab(SimpleNamespace(models=models), None, tmp_path, None, templates, uploads=False)
-    with gr.Blocks() as page:
-        tab.requests = SessionRequests(page)
+def test_text_reward_is_rejected_without_side_effects(voting, tmp_path):
+    tab = CompareTab(voting.workspace, voting.templates, None, tmp_path)
+    tab.requests = voting.requests
     with pytest.raises(ConfigError, match="length scores texts"):
         tab._add_reward("length", gr.Request(session_hash="a"))
-    assert not models.rewards
+    assert not voting.workspace.load().models.rewards

@@ -26,7 +26,7 @@ from raftdiff.app.arena.leaderboard import (
 )
 from raftdiff.app.arena.votes import CHOICES, MAX_OPEN_PAIRS, InvalidVoteError, PairSide, Vote, VoteStore
 from raftdiff.app.models import ImageSettings, LoraFile, ModelManager
-from raftdiff.app.training.votes import check_votes, describe_blind_votes
+from raftdiff.app.training.votes import check_votes, describe_blind_test
 from raftdiff.assembly.build import build
 from raftdiff.config.loading import load_config
 from raftdiff.config.schema import ModelConfig
@@ -325,19 +325,29 @@ def test_export_without_winner_is_rejected(votes, tmp_path):
 def test_votes_are_separated_by_model(votes, tmp_path):
     other = VoteStore(tmp_path / "votes.sqlite", "sdxl")
     other.record(issue(other).token, "left", "Ada")
-    assert (
-        votes.all() == [] and votes.next_unrated_pair("Ben") is None and votes.count_for_other_models() == {"sdxl": 1}
-    )
-    assert len(other.all()) == 1 and other.count_for_other_models() == {}
-    with pytest.raises(DataError, match="50 more .*0 so far.* 1 .*sdxl"):
-        check_votes(votes.all(), 50, votes.count_for_other_models())
+    assert votes.all() == []
+    assert votes.next_unrated_pair("Ben") is None
+    assert len(other.all()) == 1
+
+
+def test_undo_reopens_the_pair_for_its_rater_in_all_processes(votes):
+    pair = issue(votes)
+    for rater in ("Ada", "Ben"):
+        votes.record(pair.token, "left", rater)
+    assert len(votes.all()) == 2
+    elsewhere = VoteStore(votes.path, votes.base)
+    elsewhere.undo(pair.token, "Ben")
+    assert votes.find_open_pair(pair.token, "Ada") is None
+    assert votes.find_open_pair(pair.token, "Ben") == pair
+    elsewhere.record(pair.token, "right", "Ben")
+    assert [vote.choice for vote in votes.all()] == ["left", "right"]
 
 
 def test_one_sided_votes_are_rejected():
     left, right = make_vote("base", "base", "left"), make_vote("base", "base", "right")
-    check_votes([left, right] * 25, 50, {})
+    check_votes([left, right] * 25)
     with pytest.raises(DataError, match="^50 of 51 votes are for the left image, but sides are random: [^\n]*$"):
-        check_votes([left] * 50 + [right], 50, {})
+        check_votes([left] * 50 + [right])
 
 
 @pytest.mark.integration
@@ -351,12 +361,12 @@ def test_single_model_is_paired_with_itself(tmp_path, votes):
     assert not models._cache  # its seeds never come again, and would push out the images of comparisons
     write_lora(tmp_path / "lora", seed=0)
     models.add_lora(LoraFile(name="votes", path=tmp_path / "lora"))
-    arena.switch_model("votes")
+    arena = Arena(models, votes, prompts, ImageSettings(steps=1, guidance=1.0), current_model="votes")
     for index in range(20):
-        assert f"vote on {20 - index} more" in describe_blind_votes(arena.compare_with_base())
+        assert f"vote on {20 - index} more" in describe_blind_test(arena)
         pair = arena.generate_pair()
         votes.record(pair.token, "left" if pair.left.model.startswith("votes") else "right")
-    assert "won 20 and lost 0" in describe_blind_votes(arena.compare_with_base())
+    assert "won 20 and lost 0" in describe_blind_test(arena)
     kinds = {True: 0, False: 0}
     while min(kinds.values()) < 3:
         pair = arena.generate_pair()
@@ -375,16 +385,15 @@ def test_single_model_is_paired_with_itself(tmp_path, votes):
 def test_blind_votes_use_enough_prompts_or_ask_for_more(tmp_path, votes, num_prompts, conclusion):
     prompts = [Prompt(text=f"picture {i}") for i in range(num_prompts)]
     models = ModelManager(ModelConfig(path="tiny"), [], pipeline=make_tiny_pipeline())
-    arena = Arena(models, votes, prompts, ImageSettings(steps=1, guidance=1.0))
     write_lora(tmp_path / "lora", seed=0)
     models.add_lora(LoraFile(name="votes", path=tmp_path / "lora"))
-    arena.switch_model("votes")
+    arena = Arena(models, votes, prompts, ImageSettings(steps=1, guidance=1.0), current_model="votes")
     for index in range(20):
         pair = arena.generate_pair()
         winner = "votes" if index else "base"
         votes.record(pair.token, "left" if pair.left.model.startswith(winner) else "right")
 
-    assert conclusion in describe_blind_votes(arena.compare_with_base())
+    assert conclusion in describe_blind_test(arena)
     expected = arena.held_out_prompts if num_prompts == 60 else arena.prompts
     assert {vote.prompt for vote in votes.all()} == set(expected)
 

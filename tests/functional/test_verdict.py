@@ -204,7 +204,7 @@ def test_gain_in_a_fitted_head_is_no_evidence(options, judges, kind):
     run = SimulatedRun({"preference": 1.0}).add(preference=0, **judges).add(preference=3, **judges)
     run.config.rewards[0].options.update(options)
     assert run.verdict.kind == kind
-    assert ("Arena" in run.verdict.advice) == (kind == "inconclusive")
+    assert ("Vote tab" in run.verdict.advice) == (kind == "inconclusive")
 
 
 def test_random_votes_find_nothing():

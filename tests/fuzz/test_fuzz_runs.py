@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from raftdiff import RunConfig, build, run_rounds
 from raftdiff.app.runs import RunIndex
-from raftdiff.app.tabs.pages import render_runs
+from raftdiff.app.tabs.lora import render_details
 from support.cli import run_cli
 from support.disk import CORRUPTIONS, corrupt_file
 from support.fuzzing import allow_clear_error, assert_short_line, splices, temporary_folder
@@ -94,7 +94,7 @@ def test_corrupt_run_is_shown_or_rejected(run, data):
         folder = shutil.copytree(run.folder, output / "run")
         corrupt_one_file(data, folder)
         with allow_clear_error():
-            render_runs([RunIndex(output).open("run")], None, None)
+            render_details(RunIndex(output).open("run"), is_training=False)
         check_command("report", folder)
         check_command("export", folder, "--round=1")
 

@@ -52,9 +52,9 @@ def make_run(runs: Path, name: str, model: Path, **settings: Any) -> Path:
     return config.folder
 
 
-def vote_for_red(votes: VoteStore, count: int) -> None:
+def vote_for_red(votes: VoteStore, count: int, model: str = "base@0") -> None:
     """Vote for the red one of two images, on random sides, with a prompt of its own for each pair."""
-    sides = [PairSide(model="base@0", seed=0, scores={}, png=make_png(color)) for color in ("red", "blue")]
+    sides = [PairSide(model=model, seed=0, scores={}, png=make_png(color)) for color in ("red", "blue")]
     for i in range(count):
         left, right = sides if i % 2 else sides[::-1]
         votes.record(votes.issue(f"picture {i}", left, right, {}).token, "left" if i % 2 else "right")

@@ -1,0 +1,52 @@
+"""Serve the LoRAs and the report of a run. A request names the run, never a path."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from uuid import uuid4
+
+from starlette.background import BackgroundTask
+from starlette.responses import FileResponse, PlainTextResponse, Response
+
+from raftdiff.core.errors import ConfigError, RaftdiffError
+from raftdiff.pipelines.lora.files import find_lora_file
+from raftdiff.workflows.export import convert_for_comfyui
+from raftdiff.workflows.saved_run import SavedRun
+
+from .runs import RunFolder, RunIndex
+
+
+class Downloads:
+    """The files of the runs in `runs`. `folder` takes the files that are converted for a request."""
+
+    def __init__(self, runs: RunIndex, folder: Path):
+        self.runs = runs
+        self.folder = folder
+
+    def respond(self, run: str, round: int | None = None, report: bool = False) -> Response:
+        """Return the report of a run, or its LoRA: that of a round, or else the exported one."""
+        try:
+            opened = self.runs.open(run)
+            if report:
+                return _send_run_file(opened, opened.paths.report, f"{opened.path.name}-report.html")
+            return self._send_lora(opened, round)
+        except RaftdiffError as error:
+            return PlainTextResponse(str(error), 404)
+
+    def _send_lora(self, run: RunFolder, round: int | None) -> Response:
+        name = run.path.name if round is None else f"{run.path.name}-round-{round}"
+        if round is None and run.result and run.result.comfyui_path:
+            return _send_run_file(run, run.result.comfyui_path, f"{name}.safetensors")
+        file = self.folder / f"{uuid4().hex}.safetensors"
+        try:
+            convert_for_comfyui(run.config, file, round=round)
+        except ConfigError:  # ComfyUI has no format for it
+            file = find_lora_file(SavedRun(config=run.config, round=round).find_lora())
+            return _send_run_file(run, file, f"{name}-diffusers.safetensors")
+        return FileResponse(file, filename=f"{name}.safetensors", background=BackgroundTask(file.unlink))
+
+
+def _send_run_file(run: RunFolder, path: Path, name: str) -> Response:
+    if not (path.is_file() and path.resolve().is_relative_to(run.path.resolve())):  # a symlink could lead anywhere
+        raise ConfigError(f"{run.name} has no {path.name}")
+    return FileResponse(path, filename=name, headers={"cache-control": "no-store"})  # further rounds replace it

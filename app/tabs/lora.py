@@ -1,0 +1,167 @@
+"""The page of one LoRA: its progress while it trains, and then its result and its file."""
+
+from __future__ import annotations
+
+import time
+
+import gradio as gr
+
+from raftdiff.app.runs import RunFolder, get_by_name, get_mtime
+from raftdiff.app.security import DOWNLOAD
+from raftdiff.app.training.templates import get_goal
+from raftdiff.app.workspace import Workspace
+from raftdiff.core.errors import ConfigError
+from raftdiff.reporting.charts import draw_charts
+from raftdiff.reporting.display import Stage
+from raftdiff.reporting.images import view_pair
+from raftdiff.reporting.report import sum_stage_costs
+from raftdiff.reporting.tables import format_estimate
+from raftdiff.reward_models.preferences.votes import describe_vote_model
+
+from . import pages
+from .widgets import (
+    PRIVATE_EVENT,
+    SELECT_JS,
+    Updates,
+    Value,
+    create_html,
+    finish_action,
+    get_event_value,
+    make_link,
+    parse_link,
+)
+
+NUM_PAIRS = 4
+STAGE_LABELS = {
+    "user data": "Reading your images",
+    "write": "Writing prompts",
+    "sample": "Generating images",
+    "score": "Scoring images",
+    "log-ratio": "Scoring images",
+    "train": "Training",
+}
+
+
+class LoraTab:
+    """The page of the run that the URL names, or else of the newest one."""
+
+    def __init__(self, workspace: Workspace):
+        self.workspace = workspace
+        self.queue = workspace.queue
+
+    def build(self, opener: gr.Button) -> None:
+        """Add the tab's components and events to the page."""
+        self.summary = create_html(pages.render_status("Loading…"), id="rd-lora", js_on_load=SELECT_JS)
+        self.details = create_html(id="rd-run")
+        with gr.Accordion("Log", open=False, elem_id="rd-log-section"):
+            self.log = create_html(id="rd-log")
+        self.signature = gr.State(None)
+        link = gr.Textbox(visible=False)
+        opener.click(  # app.js repeats it while the tab is open
+            self._refresh,
+            [link, self.signature],
+            [self.summary, self.details, self.log, self.signature],
+            js="() => [location.search, null]",
+            trigger_mode="always_last",
+            **PRIVATE_EVENT,
+        )
+        if self.workspace.config.can_train:
+            finish_action(self.summary.select(self._on_click, None, [self.summary, link], **PRIVATE_EVENT), link)
+
+    def _refresh(self, link: str, last_signature: Value) -> Updates:
+        """Update the page. Its images and charts are only rendered if they have changed."""
+        params = parse_link(link)
+        if params.get("tab") != "lora":
+            return {self.signature: gr.skip()}
+        names = self.workspace.list_run_names()
+        cleared: Updates = {self.details: "", self.log: "", self.signature: None}
+        if not names:
+            return cleared | {self.summary: pages.render_placeholder("No LoRAs yet", "Train one under New LoRA.")}
+        name = params.get("run", names[0])
+        try:
+            run = self._open(name)
+            output = self.queue.read_output(name) if name in self.queue.list_runs() else ""
+            updates: Updates = {
+                self.summary: self._render_summary(name, run),
+                self.log: pages.render("log", text=output),
+            }
+            is_training = self.queue.get_status(name) in ("training", "stopping")
+            sample_ids = [sample.id for sample in run.latest_batch[1]] if run and is_training else None
+            signature = (name, sample_ids, run and (len(run.reports), get_mtime(run.paths.lora)))
+            if signature != last_signature:
+                updates |= {self.details: render_details(run, is_training) if run else "", self.signature: signature}
+            return updates
+        except Exception as error:  # one broken folder must not hide the others
+            return cleared | {self.summary: pages.render("names", names=names, name=name) + pages.render_error(error)}
+
+    def _open(self, name: str) -> RunFolder | None:
+        """Open a run, or return None if it has no folder yet."""
+        get_by_name("run", name, dict.fromkeys(self.workspace.list_run_names()))
+        return self.workspace.runs.open(name) if name in self.workspace.runs.names() else None
+
+    def _render_summary(self, name: str, run: RunFolder | None) -> str:
+        status = self.queue.get_status(name)
+        is_queued = name in self.queue.list_active()
+        stage = self.queue.read_stage(name) if is_queued else None
+        return pages.render(
+            "lora",
+            names=self.workspace.list_run_names(),
+            name=name,
+            run=run,
+            status=status,
+            is_queued=is_queued,
+            stage=describe_stage(stage) if is_queued else "This run was started outside the app.",
+            done=max(run.rounds_done if run else 0, stage.round - 1 if stage else 0),  # reports may lag behind
+            error=self.queue.read_output(name).strip().splitlines()[-3:] if status == "failed" else [],
+            has_votes=run and get_goal(run.config) == "votes",
+            can_train=self.workspace.config.can_train,
+            download=DOWNLOAD,
+        )
+
+    def _on_click(self, event: gr.EventData) -> tuple[str, str]:
+        """Stop, resume or improve a run. Returns its summary, and the link to follow."""
+        name = get_event_value(event, "run")
+        action = get_event_value(event, "id")
+        run = self._open(name)
+        if action == "stop":
+            self.queue.stop(name)
+        elif action == "improve" and run and get_goal(run.config) == "votes":
+            self.workspace.select(run.config)
+            self.workspace.vote_on(name)
+            return self._render_summary(name, run), make_link("vote")
+        else:
+            self.queue.resume(name, _extend_rounds(run) if run and action == "improve" else None)
+            self.workspace.make_room_for_training()
+        return self._render_summary(name, run), make_link("lora", run=name)
+
+
+def _extend_rounds(run: RunFolder) -> int:
+    """Return the new total for a run that trains as many rounds again as it began with."""
+    if run.rounds_done < run.config.rounds and not run.config.minutes:
+        raise ConfigError(f"{run.name} ended early, and would do so again; its log says why. Train a new LoRA instead")
+    return run.rounds_done + run.given_config.rounds
+
+
+def describe_stage(stage: Stage | None) -> str:
+    """Say what a run is doing, and how long it will take."""
+    if stage is None:
+        return "Loading the models. The first time, this includes their download."
+    label = STAGE_LABELS.get(stage.name, "Evaluating" if stage.round else "Evaluating the model before training")
+    if stage.ends_at is None:
+        return f"{label} · the time left shows after one round"
+    seconds = stage.ends_at - time.time()
+    return f"{label} · about {format_estimate(seconds)} left" if seconds >= 1 else f"{label} · almost done"
+
+
+def render_details(run: RunFolder, is_training: bool) -> str:
+    """Render the newest images of a run, or its pairs of before and after, and then its curves and costs."""
+    pairs = run.result.list_pairs(NUM_PAIRS) if run.result and not is_training else []
+    return pages.render(
+        "run",
+        run=run,
+        pairs=[(before.prompt.text, view_pair(before, after)) for before, after in pairs],
+        vote_reward=describe_vote_model(run.paths.reward) if run.paths.reward.exists() else "",
+        charts=draw_charts(run.reports, run.config.trained_rewards) if run.rounds_done else [],
+        costs=sum_stage_costs(run.reports),
+        download=DOWNLOAD,
+    )

@@ -1,0 +1,282 @@
+"""The start page: choose a model and what it learns from, see the estimate, and start."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from operator import attrgetter
+from pathlib import Path
+
+import gradio as gr
+from gradio.events import Dependency
+
+from raftdiff.app.device import SessionRequests
+from raftdiff.app.models import BASE
+from raftdiff.app.training.estimate import LiveEstimator, estimate_run
+from raftdiff.app.training.examples import ExampleUploads, view_examples
+from raftdiff.app.training.form import (
+    JUDGE,
+    NO_TRIGGER,
+    RECOMMENDED,
+    read_photos,
+    read_prompts,
+    read_rewards,
+    split_lines,
+)
+from raftdiff.app.training.templates import ConfigTemplates
+from raftdiff.app.workspace import Workspace
+from raftdiff.assembly.triggers import AmbiguousTriggerError, format_candidates
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.errors import RaftdiffError
+from raftdiff.core.registry import ALGORITHMS
+from raftdiff.data.image_folders import CAPTION_EXTENSIONS
+from raftdiff.data.prompts import load_prompts
+from raftdiff.reward_models.preferences.votes import MIN_VOTES
+
+from . import pages
+from .widgets import (
+    PRIVATE_EVENT,
+    EventOptions,
+    Form,
+    Updates,
+    Value,
+    create_action,
+    create_html,
+    finish_action,
+    make_link,
+    on_edit,
+    progress_options,
+)
+
+# The style sheet shows the first line of each label as its title.
+GOALS = [
+    ("A reward\nAnother model scores the images. You only choose what counts.", "reward"),
+    (f"My votes\nPick the better of two images {MIN_VOTES} times to teach it your taste.", "votes"),
+    ("My photos\nTeach it a character, a product or a style from 10 to 200 images.", "photos"),
+]
+REWARDS = [
+    ("Recommended\nThe rewards of this model's preset.", RECOMMENDED),
+    ("What people prefer\nPickScore has learned from people's choices.", "pickscore"),
+    ("Beauty\nAn aesthetic score, whatever the prompt says.", "aesthetic"),
+    ("Following the prompt\nCLIP compares each image with its prompt.", "clip"),
+    ('Legible text\nOCR looks for what your prompts put in "quotes".', "ocr"),
+    ("My own principle\nA vision-language model judges by your words.", JUDGE),
+]
+SETTINGS = {
+    "rounds": "Rounds",
+    "prompts.per_round": "Prompts per round",
+    "sampling.samples_per_prompt": "Samples per prompt",
+    "sampling.num_inference_steps": "Inference steps",
+    "sampling.guidance_scale": "Guidance scale",
+    "training.learning_rate": "Learning rate",
+    "adapter.rank": "LoRA rank",
+    "seed": "Seed",
+}
+# A plan simulates the selection of every round, so a mistyped number would block all later live estimates.
+MAX_LIVE_ROUNDS = 1_000
+MAX_LIVE_SAMPLES_PER_PROMPT = 1_024
+# The length is limited because the size of a request is (`MAX_REQUEST_BYTES`).
+PROMPT_BOX: EventOptions = {"lines": 2, "max_lines": 6, "max_length": 200_000}
+LINE_BOX: EventOptions = {"max_lines": 1, "max_length": 1_000}
+IMAGE_BOX: EventOptions = {"file_count": "multiple", "file_types": ["image", *CAPTION_EXTENSIONS], "height": 170}
+MODEL_HINT = "Choose one, or type a Hub name or the path of your checkpoint. shapes is a toy model that needs no GPU."
+TRIGGER_HINT = "A rare word that stands for your photos in a prompt, such as “sks dog”."
+
+
+class StartTab:
+    """The start page. `folder` takes its temporary files."""
+
+    def __init__(self, workspace: Workspace, templates: ConfigTemplates, folder: Path):
+        self.workspace = workspace
+        self.templates = templates
+        self.live_estimator = LiveEstimator()
+        self.uploads = ExampleUploads(folder, workspace.runs.folder)
+        self.uploads.remove_unused([*workspace.config.configs, *workspace.queue.list_config_files()])
+        self._draft: Form = {}  # kept here, because a browser cannot restore uploads after a reload
+
+    # -- layout ---------------------------------------------------------------------------------------------------
+
+    def build(self, page: gr.Blocks, loaded: Dependency) -> Dependency:
+        """Add the tab's components and events. Returns the event that restores the form after `loaded`."""
+        self.goal = gr.Radio(GOALS, label="What should your model learn from?", elem_id="rd-goal")
+        with gr.Row(elem_id="rd-form"):
+            with gr.Column(scale=2, min_width=300):
+                self._build_form()
+            with gr.Column(scale=1, min_width=300, elem_id="rd-summary"):
+                self.plan = create_html(pages.render_status("Estimating…"), id="rd-plan")
+                start = create_action("Start", id="rd-begin", variant="primary")
+                self.status = create_html(id="rd-start-status")
+                measure = create_action("Measure the time on this machine", id="rd-estimate", size="md")
+        self.link = gr.Textbox(visible=False)
+        self.requests = SessionRequests(page)
+
+        fields = [self.goal, self.model, self.reward, self.principle, self.trigger, self.prompts, self.name]
+        fields += [self.algorithm, self.weights, self.held_out, *self.settings.values()]
+        self.form: set[Value] = {*fields, self.liked, self.disliked}
+        uploads = [event for box in (self.liked, self.disliked) for event in (box.upload, box.delete, box.clear)]
+        edits = [*(on_edit(field) for field in fields), *uploads]
+        options: EventOptions = PRIVATE_EVENT | {"trigger_mode": "always_last"}
+        restored = loaded.then(self._restore, None, list(self.form), **PRIVATE_EVENT)
+        gr.on(edits, self._save, self.form, self.status, **options)
+        self.model.input(self._select_model, self.model, None, **options)
+        hints = [self.model_error, self.reward, self.name, *self.settings.values()]
+        for triggers, handler, outputs in (
+            ([self.goal.input, self.model.input], self._show_template, hints),
+            (uploads, self._show_photos, [self.photos, self.trigger]),
+            (edits, self._update_estimate, [self.plan]),
+        ):
+            gr.on(triggers, handler, self.form, outputs, **options)
+            restored.then(handler, self.form, outputs, **options)
+        finish_action(measure.click(self._measure, self.form, self.plan, **progress_options(self.status)))
+        started = start.click(self._start, self.form, [self.status, self.link, self.name], **PRIVATE_EVENT)
+        finish_action(started, self.link)
+        return restored
+
+    def _build_form(self) -> None:
+        """Add the fields. The style sheet hides those that the chosen goal and reward do not need."""
+        choices = self.templates.list_choices()
+        self.model = gr.Dropdown(choices, label="Model", info=MODEL_HINT, allow_custom_value=True, elem_id="rd-model")
+        self.model_error = create_html(id="rd-model-error")
+        with gr.Column(elem_id="rd-for-reward"):
+            self.reward = gr.Radio(REWARDS, value=RECOMMENDED, label="What counts?", elem_id="rd-rewards")
+            example = "The light is soft and natural"
+            self.principle = gr.Textbox(label="Principle", placeholder=example, elem_id="rd-principle", **LINE_BOX)
+        with gr.Column(elem_id="rd-for-photos"):
+            self.liked = gr.File(label="Photos, and any captions as .txt files", elem_id="rd-liked", **IMAGE_BOX)
+            self.photos = create_html(id="rd-photos")
+            self.trigger = gr.Dropdown(
+                [], label="Trigger word (optional)", info=TRIGGER_HINT, allow_custom_value=True, elem_id="rd-trigger"
+            )
+            with gr.Accordion("Images to avoid (optional)", open=False, elem_id="rd-avoid"):
+                self.disliked = gr.File(label="Less like these", elem_id="rd-disliked", **IMAGE_BOX)
+        hint = "One per line. Leave this empty for the preset's prompts."
+        self.prompts = gr.Textbox(label="Prompts (optional)", placeholder=hint, elem_id="rd-my-prompts", **PROMPT_BOX)
+        with gr.Accordion("Name, algorithm and other settings", open=False, elem_id="rd-advanced"):
+            with gr.Row():
+                self.name = gr.Textbox(label="Name", elem_id="rd-name", max_lines=1, max_length=100)
+                self.algorithm = gr.Dropdown([RECOMMENDED, *ALGORITHMS.names()], label="Algorithm")
+            with gr.Row():
+                self.settings = {
+                    key: gr.Textbox(label=label, min_width=165, **LINE_BOX) for key, label in SETTINGS.items()
+                }
+            self.weights = gr.Textbox(label="More rewards and weights", info="Such as: clip=2, jpeg=0.5", **LINE_BOX)
+            hint = "If empty, some of your prompts are held out, provided that there are at least 40."
+            self.held_out = gr.Textbox(label="Held-out prompts", placeholder=hint, **PROMPT_BOX)
+
+    # -- the form -------------------------------------------------------------------------------------------------
+
+    def _save(self, form: Form) -> str:
+        """Keep the form for a reload, and clear the error of the last start."""
+        self._draft = form
+        return ""
+
+    def _restore(self) -> Updates:
+        updates = {field: value for field, value in self._draft.items() if value}
+        for box in (self.liked, self.disliked):  # Gradio deletes old uploads
+            updates[box] = [str(file) for file in updates.get(box) or [] if Path(file).exists()] or None
+        return updates
+
+    def _select_model(self, choice: str) -> None:
+        with suppress(RaftdiffError):  # `_show_template` reports it
+            self.workspace.select(self.templates.find("reward", choice))
+
+    def _find_template(self, form: Form) -> RunConfig:
+        return self.templates.find(form[self.goal] or "reward", form[self.model])
+
+    def _show_template(self, form: Form) -> Updates:
+        """Show the values that the empty fields stand for, or what is wrong with the model."""
+        try:
+            template = self._find_template(form)
+        except RaftdiffError as error:
+            return {self.model_error: pages.render_error(error)}
+        updates: Updates = {
+            self.model_error: "",
+            self.reward: gr.Radio(info=f"Recommended for this model: {' and '.join(template.trained_rewards)}."),
+            self.name: gr.Textbox(placeholder=self.workspace.queue.make_unique_name(template.name)),
+        }
+        for key, box in self.settings.items():
+            value = attrgetter(key)(template)
+            updates[box] = gr.Textbox(placeholder="auto" if value is None else str(value))
+        return updates
+
+    def _show_photos(self, form: Form) -> Updates:
+        """Show the photos or what is wrong with them, and offer the tags that could be their trigger."""
+        try:
+            folder = self.uploads.make_folders(form[self.liked] or [], form[self.disliked] or [], keep=False).get(
+                "path"
+            )
+            if not folder:
+                return {self.photos: ""}
+            photos = pages.render("photos", photos=view_examples(Path(folder)))
+        except RaftdiffError as error:
+            return {self.photos: pages.render_error(error)}
+        choices = []
+        try:
+            self._read_form(form | {self.trigger: ""})
+        except AmbiguousTriggerError as error:
+            choices = [*error.candidates, NO_TRIGGER]
+        except RaftdiffError:  # the estimate shows it
+            pass
+        return {self.photos: photos, self.trigger: gr.Dropdown(choices)}
+
+    def _read_form(self, form: Form, *, keep_uploads: bool = False) -> RunConfig:
+        """Build the configuration of a run on a reward or on photos."""
+        template = self._find_template(form)
+        overrides = {key: form[box].strip() for key, box in self.settings.items() if form[box].strip()}
+        overrides |= read_prompts(form[self.prompts], form[self.held_out])
+        reward = form[self.reward] or RECOMMENDED
+        if form[self.goal] == "photos":
+            reward = RECOMMENDED
+            folders = self.uploads.make_folders(form[self.liked] or [], form[self.disliked] or [], keep=keep_uploads)
+            overrides |= read_photos(template, folders, form[self.trigger].strip())
+        available = self.templates.list_rewards(template.model)
+        overrides |= read_rewards(template, available, reward, form[self.principle], form[self.weights])
+        if form[self.algorithm] not in (RECOMMENDED, template.algorithm.name):
+            overrides["algorithm"] = {"name": form[self.algorithm]}
+        name = form[self.name].strip() or self.workspace.queue.make_unique_name(template.name)
+        try:
+            return self.templates.derive_run(template, name, overrides)
+        except AmbiguousTriggerError as error:  # its message names options of the command line
+            message = f"All captions have {format_candidates(error.candidates)}: choose the trigger word."
+            raise AmbiguousTriggerError(message, error.candidates) from None
+
+    def _update_estimate(self, form: Form) -> Iterator[str]:
+        if form[self.goal] == "votes":
+            yield pages.render_status(f"You vote first. After {MIN_VOTES} votes, one click trains the LoRA.")
+            return
+        yield pages.render("plan", summary="Estimating…", details="")
+        if form[self.goal]:  # so that opening the app does not start the worker
+            yield self._render_estimate(form)
+
+    def _render_estimate(self, form: Form) -> str:
+        try:
+            config = self._read_form(form)
+            if config.rounds > MAX_LIVE_ROUNDS or config.sampling.samples_per_prompt > MAX_LIVE_SAMPLES_PER_PROMPT:
+                return pages.render_status("This run is too large for a live estimate. Measure it instead.")
+            return pages.render("plan", **self.live_estimator.estimate(config)._asdict())
+        except RaftdiffError as error:  # common while the user types, so it is not a pop-up
+            return pages.render_status(f"No estimate yet. {error}")
+
+    def _measure(self, form: Form, request: gr.Request) -> str:
+        config = self._read_form(form)
+        on_status = self.requests.start(request)
+        with self.workspace.device_queue.acquire(on_status):
+            estimate = estimate_run(config, on_status, measure=not self.workspace.queue.list_active())
+        return pages.render("plan", **estimate._asdict())
+
+    def _start(self, form: Form) -> Updates:
+        workspace = self.workspace
+        try:
+            workspace.select(self.templates.find("reward", form[self.model]))
+            if form[self.goal] == "votes":
+                lines = split_lines(form[self.prompts])
+                workspace.vote_on(BASE, [prompt.text for prompt in load_prompts(lines)] if lines else [])
+                return {self.status: "", self.link: make_link("vote")}
+            self._read_form(form)  # so that an invalid form copies no images
+            config = self._read_form(form, keep_uploads=True)
+            workspace.queue.add(config)
+        except RaftdiffError as error:
+            return {self.status: pages.render_error(error)}
+        workspace.make_room_for_training()
+        next_name = gr.Textbox(placeholder=workspace.queue.make_unique_name(self._find_template(form).name))
+        return {self.status: "", self.link: make_link("lora", run=config.name), self.name: next_name}

@@ -1,0 +1,154 @@
+"""Find the configuration that a new run starts from, given what it learns from and its model."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from os.path import exists, expanduser, realpath
+from pathlib import Path
+from typing import Literal
+
+from raftdiff.app.runs import RunIndex
+from raftdiff.app.security import LOOPBACK
+from raftdiff.app.state import AppConfig
+from raftdiff.assembly.checks import check_run
+from raftdiff.assembly.prompts import build_prompts
+from raftdiff.assembly.resolve import resolve
+from raftdiff.assembly.triggers import resolve_triggers
+from raftdiff.config.loading import list_presets, load_config, load_preset, parse_config
+from raftdiff.config.overrides import set_setting
+from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
+from raftdiff.core.errors import ConfigError, RaftdiffError
+from raftdiff.core.registry import REWARDS
+from raftdiff.pipelines.diffusion.loading import load_empty_pipeline, resolve_config_path
+from raftdiff.pipelines.diffusion.single_file import is_single_file
+
+Goal = Literal["reward", "votes", "photos"]
+"""What a run learns from."""
+DEFAULT_PRESETS = {"reward": "sdxl-taste", "votes": "sdxl-votes", "photos": "sdxl-like"}  # for models that have none
+HUB_ID = re.compile(r"\w[\w.-]*/\w[\w.-]*")
+
+
+def get_goal(config: RunConfig) -> Goal:
+    """Return what a configuration learns from."""
+    is_offline_dpo = config.algorithm.name == "dpo" and config.algorithm.options.get("source") == "offline"
+    if config.model.modality == "image" and (config.vote_reward or is_offline_dpo):
+        return "votes"
+    return "photos" if config.references or any(reward.uses_run_references for reward in config.rewards) else "reward"
+
+
+class ConfigTemplates:
+    """The files of `--config` and the presets for images, and the models that they can be applied to.
+
+    Args:
+        config: the options of the app.
+        model: the model that the app has started with.
+
+    Raises:
+        ConfigError: one of the files cannot be read.
+    """
+
+    def __init__(self, config: AppConfig, model: ModelConfig):
+        self._app_config = config
+        self._files = {f"file {path.name}": load_config(path) for path in config.configs}
+        presets = [load_preset(name) for name in sorted(list_presets(), key=lambda name: name != "demo")]
+        self._templates = [*self._files.values(), *(preset for preset in presets if preset.model.modality == "image")]
+        self._models = {model.path: model}
+        for known in (*self._templates, *(run.given_config for run in RunIndex(config.runs).iter_readable([]))):
+            if known.model.modality == "image":
+                self._models.setdefault(known.model.path, known.model)
+
+    def list_choices(self) -> list[str]:
+        """List the labels of the files, and the paths of the known models, starting with the app's."""
+        return [*self._files, *self._models]
+
+    def list_rewards(self, model: ModelConfig) -> dict[str, RewardConfig]:
+        """Return the rewards by name, with the options that the command line or the model's templates give them."""
+        rewards = [RewardConfig(name=name) for name in REWARDS.names()]
+        for template in reversed(self._list_templates(model)):
+            rewards += [*template.evaluation.held_out_rewards, *template.rewards]
+        rewards += self._app_config.rewards
+        usable = [reward for reward in rewards if not (reward.uses_run_references or reward.uses_run_votes)]
+        return {reward.reported_name: reward.model_copy(update={"weight": 1.0}) for reward in usable}
+
+    def find(self, goal: Goal, choice: str) -> RunConfig:
+        """Return the configuration for a goal, and one of `list_choices`, a Hub id or a path.
+
+        Raises:
+            ConfigError: the model is not allowed, or is not a pipeline.
+        """
+        choice = choice.strip().strip('"')  # Windows copies paths with quotes
+        if file := self._files.get(choice):
+            return file if get_goal(file) == goal else self.find_for_model(goal, file.model)
+        if choice not in self._models:
+            self._models[choice] = self._inspect_model(choice)
+        return self.find_for_model(goal, self._models[choice])
+
+    def find_for_model(self, goal: Goal, model: ModelConfig) -> RunConfig:
+        """Return the model's template for a goal, or else the goal's default preset, adapted to the model."""
+        templates = self._list_templates(model)
+        for template in templates:
+            if get_goal(template) == goal:
+                return _override(template, {"model": model})
+        preset = load_preset(DEFAULT_PRESETS[goal])
+        available = self.list_rewards(model)
+        rewards = [available.get(reward.name, reward) for reward in preset.rewards]
+        overrides: dict[str, object] = {"name": goal, "model": model, "rewards": rewards}
+        overrides["sampling.guidance_scale"] = None  # that of the pipeline
+        if templates:
+            overrides["sampling"] = templates[0].sampling
+            overrides["prompts.source"] = templates[0].prompts.source
+            overrides["evaluation.prompts"] = templates[0].evaluation.prompts
+        return _override(preset, overrides)
+
+    def derive_run(self, template: RunConfig, name: str, overrides: Mapping[str, object]) -> RunConfig:
+        """Apply settings by dotted key to a template, and validate the new run without loading weights.
+
+        Raises:
+            AmbiguousTriggerError: the user has to choose the trigger.
+            ConfigError: a setting is invalid.
+            DataError: the prompts are invalid.
+        """
+        location = {"name": name, "output": str(self._app_config.runs), "remote_uri": None}
+        config = _override(template, {**overrides, **location})
+        resolved = resolve(config)
+        resolve_triggers(resolved, check_run(resolved))
+        build_prompts(config)
+        return config
+
+    def _list_templates(self, model: ModelConfig) -> list[RunConfig]:
+        """List the templates of a model. A single file also has those of its family."""
+        return [template for template in self._templates if template.model.path in (model.path, model.config)]
+
+    def _inspect_model(self, path: str) -> ModelConfig:
+        """Check a model that was typed, from its configuration files alone."""
+        if not path:
+            raise ConfigError("Choose a model, or type its Hub name or path.")
+        self._check_allowed(path)
+        model = ModelConfig(path=path)
+        try:
+            family = resolve_config_path(model)
+            if is_single_file(path) and family in self._models:
+                return self._models[family].model_copy(update={"path": path, "config": family})
+            load_empty_pipeline(model)
+        except (RaftdiffError, OSError) as error:
+            raise ConfigError(str(error).removeprefix("model.path ")) from None
+        return model
+
+    def _check_allowed(self, path: str) -> None:
+        """If other machines can reach the app, reject all but Hub ids and paths in `model_folders`."""
+        config = self._app_config
+        if config.host in LOOPBACK and not config.allow_hosts:
+            return
+        if HUB_ID.fullmatch(path) and not exists(path) and not is_single_file(path):
+            return
+        resolved = Path(realpath(expanduser(path)))
+        if not any(resolved.is_relative_to(folder.resolve()) for folder in config.model_folders):
+            raise ConfigError("Type a Hub name, or a path in a folder that the app was given with --model-folder.")
+
+
+def _override(config: RunConfig, overrides: Mapping[str, object]) -> RunConfig:
+    values = config.model_dump(mode="json")
+    for key, value in overrides.items():
+        set_setting(values, key, value)
+    return parse_config(values, where="settings")

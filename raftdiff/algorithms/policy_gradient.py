@@ -96,7 +96,7 @@ class PolicyGradient(Algorithm):
     """Weight of the KL penalty towards the base model: exact for a denoising step, per latent dimension, and estimated
     for a token. For flow matching it is Flow-GRPO's beta times the step size: 0.0044 for their 0.04, at 10 steps.
     0 turns it off and saves a forward pass."""
-    timestep_fraction: PositiveFraction = 1.0
+    timestep_fraction: PositiveFraction
     """Fraction of each trajectory to train on, from its noisy start. The gradients of late steps are large, but nearly
     all noise, so runs on images take 0.4 unless `steps_per_sample` or `last_step` is set. A reward for fine texture may
     need 1, as in the papers."""

@@ -189,11 +189,12 @@ def _keep_all_policy_gradient_steps(values: dict[str, Any]) -> None:
     match values:
         case {
             "algorithm": {"name": "policy-gradient", "options": dict(options)},
-            "model": {"modality": "image"},
+            "model": {"modality": modality},
             "sampling": dict(sampling),
         } if "timestep_fraction" not in options:
             options["timestep_fraction"] = 1.0
-            sampling["rollout_steps"] = sampling.get("rollout_steps") or sampling.get("num_inference_steps")
+            if modality == "image":
+                sampling["rollout_steps"] = sampling.get("rollout_steps") or sampling.get("num_inference_steps")
 
 
 def _keep_published_ocr_rule(values: dict[str, Any]) -> None:

@@ -129,7 +129,10 @@ FORWARD_PROCESS = CONTRASTIVE | {"training.ema_decay": 0.9}
 
 # -- policy-gradient --------------------------------------------------------------------------------------------------
 
-POLICY_GRADIENT_AS_PUBLISHED: Recipe = {"algorithm.options.clip": None}  # texts, and `form: score`
+POLICY_GRADIENT_AS_PUBLISHED: Recipe = {  # texts, and `form: score`
+    "algorithm.options.clip": None,
+    "algorithm.options.timestep_fraction": 1.0,
+}
 POLICY_GRADIENT_IMAGES: Recipe = {
     "algorithm.options.clip": 1e-2,  # within the papers' range, a round does not reach the target drift
     "algorithm.options.timestep_fraction": _choose_timestep_fraction,

@@ -119,8 +119,10 @@ class StepSize:
 
     def state(self) -> dict[str, float]:
         """Return the numbers that a checkpoint saves."""
-        controller_state = asdict(self.controller) if self.controller else {}
-        return controller_state | {"agreement": self._agreement, "agreement_scale": self._agreement_scale}
+        state = asdict(self.controller) if self.controller else {}
+        if not math.isnan(self._agreement):
+            state["agreement"] = self._agreement
+        return state | {"agreement_scale": self._agreement_scale}
 
     def load_state(self, state: Mapping[str, float]) -> None:
         """Restore a `state`. What it lacks starts anew, as when the learning rate has changed to `auto`."""

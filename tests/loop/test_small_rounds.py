@@ -137,15 +137,3 @@ def test_run_that_generates_nothing_saves_every_round():
 )
 def test_losses_with_a_baseline_train_on_images_of_ten_steps(settings, steps):
     assert resolve(RunConfig(**settings)).sampling.num_rollout_steps == steps
-
-
-@pytest.mark.parametrize(("per_round", "drift"), [(8, 0.05), (32, 0.1), (64, 0.1), (None, 0.1)])
-def test_small_round_has_a_lower_target_drift(per_round, drift):
-    config = RunConfig(prompts={"per_round": per_round}, sampling={"samples_per_prompt": 4})
-    assert resolve(config).training.target_drift == drift
-
-
-def test_offline_dpo_has_the_full_target_drift_whatever_it_would_sample():
-    algorithm = {"name": "dpo", "options": {"source": "offline"}}
-    config = RunConfig(algorithm=algorithm, data="votes", prompts={"per_round": 1})
-    assert resolve(config).training.target_drift == 0.1

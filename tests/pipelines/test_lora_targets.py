@@ -13,9 +13,9 @@ from raftdiff.pipelines.lora.read import read_lora
 from support.families import assert_trains, make_pipeline, make_policy
 
 
-def test_policy_that_is_constructed_by_hand_trains_the_layers_that_a_run_does():
+def test_policy_that_is_constructed_by_hand_trains_the_layers_of_the_general_defaults():
     by_hand = make_policy("sd-eps", adapter=AdapterConfig())
-    of_run = make_policy("sd-eps", adapter=resolve(RunConfig()).adapter)
+    of_run = make_policy("sd-eps", adapter=resolve(RunConfig(algorithm="sft")).adapter)
     assert by_hand.adapter.config == of_run.adapter.config
 
 

@@ -61,14 +61,15 @@ def test_demo_counts_match_hand_computed_values():
         made
     )
     base, first, _, third, *_, last = (one.work for one in made.rounds)
-    # 48 held-out prompts x 2 seeds at each scale, 10 steps, two rows a step at guidance 1.5; four rewards see each
-    assert base["evaluate"] == last["evaluate"] == StageWork(images=2 * 96, scorings=2 * 384, passes=1920 + 960)
-    # 8 prompts x 4 samples in 10 guided steps, and two rewards
-    assert first["sample"] == StageWork(images=32, passes=640)
-    assert first["score"] == StageWork(images=32, scorings=64)
-    # 2 epochs on 16 pairs, and two more passes for a loser; the drift of 4 guided samples at the start and 4 times
-    assert first["train"] == StageWork(images=64, steps=4, passes=64 * 3 + 32 * 2 + 4 + 5 * 4 * 2)
-    assert third["train"].passes == 64 * 3 + 32 * 2 + 2 * 4 * 2  # the drift is measured before and after rescaling
+    # 48 held-out prompts x 2 seeds at each scale, 10 steps, two rows a step at guidance 1.5; five rewards see each
+    assert base["evaluate"] == last["evaluate"] == StageWork(images=2 * 96, scorings=2 * 480, passes=1920 + 960)
+    # 16 prompts x 4 samples in 10 guided steps, and three rewards
+    assert first["sample"] == StageWork(images=64, passes=1280)
+    assert first["score"] == StageWork(images=64, scorings=192)
+    # 2 epochs on 32 pairs, and two more passes for a loser; the drift of 4 guided samples at the start and 5 times
+    assert first["train"] == StageWork(images=128, steps=8, passes=128 * 3 + 64 * 2 + 4 + 6 * 4 * 2)
+    # the drift before and after rescaling, and two passes of each pair for the agreement
+    assert third["train"].passes == 128 * 3 + 64 * 2 + 2 * 4 * 2 + 32 * 2
     assert list(first) == ["sample", "score", "train"]
 
 
@@ -164,7 +165,10 @@ def test_policy_gradient_counts_trained_flow_steps(tmp_path, last_step, trained)
     config = make_tiny_config(
         tmp_path,
         model={"path": str(tmp_path / "model")},
-        algorithm={"name": "policy-gradient", "options": {"noise_level": 0.7, "last_step": last_step}},
+        algorithm={
+            "name": "policy-gradient",
+            "options": {"noise_level": 0.7, "timestep_fraction": 1, "last_step": last_step},
+        },
         sampling={"num_inference_steps": 3},
         training=ONE_EPOCH,
     )
@@ -174,7 +178,7 @@ def test_policy_gradient_counts_trained_flow_steps(tmp_path, last_step, trained)
 def test_last_ddim_step_counts_if_stochastic(tmp_path):
     """The toy model's ends at alpha_bar = 1, without noise."""
     settings = {"model": {"scheduler": "DDIMScheduler"}, "training": ONE_EPOCH}
-    algorithm = {"name": "policy-gradient"}
+    algorithm = {"name": "policy-gradient", "options": {"timestep_fraction": 1}}
     _, first, _ = list_planned_work(
         make_tiny_config(tmp_path, algorithm=algorithm, sampling={"num_inference_steps": 5}, **settings)
     )
@@ -395,7 +399,7 @@ def test_overtrained_rows_warn(tmp_path):
     longer = demo.training.model_copy(update={"steps": 100})
     config = demo.model_copy(update={"model": ModelConfig(path=str(WEIGHTS_DIR / "pipeline")), "training": longer})
     [warning] = list_warnings(plan(config))
-    assert warning.startswith("each row is trained on 50 times")  # 100 steps of 8 on 16 pairs
+    assert warning.startswith("each row is trained on 25 times")  # 100 steps of 8 on 32 pairs
 
 
 def test_invalid_options_are_rejected():
@@ -434,7 +438,7 @@ def test_command_accepts_train_overrides(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     shown = run_cli("plan", "--preset", "demo", "--no-probe", "--rounds", "1", "--sampling.samples-per-prompt=8")
     assert shown.code == 0
-    assert "rounds: 1, each of 8 prompts x 8 = 64 images" in shown.out
+    assert "rounds: 1, each of 16 prompts x 8 = 128 images" in shown.out
     assert list(tmp_path.iterdir()) == []
     assert "give a file or a --preset, not both" in run_cli_failing(
         "plan", "run.yaml", "--preset", "demo", "--no-probe"

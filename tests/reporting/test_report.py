@@ -380,7 +380,7 @@ def test_multi_reward_section_shows_correlations_and_trends(tmp_path):
     text = " ".join(page.text.split())
     assert "objectives" in page.values("id")
     assert "For 75% of the prompts, no single sample is best on every reward." in text
-    assert f"oracle falls 1.00 {MINUS}0.50 <b>size</b> stalls {MINUS}0.50 1.00" in text
+    assert f"oracle 100% falls 1.00 {MINUS}0.50 <b>size</b> -50% stalls {MINUS}0.50 1.00" in text
 
 
 def test_untrusted_text_is_escaped(tmp_path):

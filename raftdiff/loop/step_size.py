@@ -70,6 +70,10 @@ class StepSize:
         self._agreement_scale = 1.0
         self.controller = DriftController(MAX_SETTLED_GROWTH[modality]) if config.follows_drift else None
 
+    def start_round(self) -> None:
+        """Forget the agreement of the last round, but keep the scale that it led to."""
+        self._agreement = math.nan
+
     def record_agreement(self, agreement: float) -> None:
         """Adapt the step of the round that starts. NaN means that it has no new pairs, and so no evidence."""
         self._agreement = agreement
@@ -127,8 +131,7 @@ class StepSize:
     def load_state(self, state: Mapping[str, float]) -> None:
         """Restore a `state`. What it lacks starts anew, as when the learning rate has changed to `auto`."""
         values = dict(state)
-        agreement = values.pop("agreement", math.nan)
-        self._agreement = agreement if self._config.follows_agreement else math.nan
+        self._agreement = values.pop("agreement", math.nan)
         self._agreement_scale = values.pop("agreement_scale", 1.0)
         if self.controller is not None:
             self.controller = replace(DriftController(self.controller.max_settled_growth), **values)

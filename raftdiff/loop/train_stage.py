@@ -6,7 +6,6 @@ import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import cast
 
 from raftdiff.core.policy import ImagePolicy, TextPolicy
 from raftdiff.core.types import Example, Group, Phase, RoundReport
@@ -74,7 +73,9 @@ def train_round(
         base_moments = compute_base_moments(reports[0].evaluations[0], session.reward_weights)
         reward = partial(compute_differentiable_reward, run.rewards, run.config.combine, base_moments)
         reward = partial(reward, cap=run.algorithm.reward_cap)
-    new_pairs = [] if phase.improve else choose_pairs(groups)
+    agreement = None
+    if isinstance(run.policy, ImagePolicy) and not phase.improve:  # pairs that were trained on would always agree
+        agreement = partial(measure_agreement, run.policy, choose_pairs(groups), run.batcher)
     num_steps = trainer.compute_round_size(len(examples)).num_steps
     with session.stage(round, "train", num_steps - first_step), session.stop.deferred():
         metrics = trainer.train(
@@ -86,7 +87,7 @@ def train_round(
             should_end=partial(time_limit.pause_training_if_late, session, round, reports),
             reward=reward,
             make_probe=partial(_make_drift_probe, session),
-            measure_agreement=partial(measure_agreement, cast(ImagePolicy, run.policy), new_pairs, run.batcher),
+            measure_agreement=agreement,
         )
     if run.held_out_data and not run.algorithm.pairs:
         metrics[HELD_OUT_LOSS] = compute_held_out_loss(session, round)

@@ -132,7 +132,7 @@ class Trainer:
         should_end: Callable[[int], bool] = lambda step: False,
         reward: ImageRewardFn | None = None,
         make_probe: Callable[[], DriftProbe] | None = None,
-        measure_agreement: AgreementFn = lambda use_previous_policy, generator: math.nan,
+        measure_agreement: AgreementFn | None = None,
     ) -> dict[str, float]:
         """Take the optimizer steps of one round. All processes must call this with the same examples.
 
@@ -145,7 +145,8 @@ class Trainer:
             should_end: called with the number of steps taken, except after the last. True ends the round there.
             reward: passed to the loss as `Batch.reward`.
             make_probe: builds the probe of the drift. Required with `learning_rate: auto`.
-            measure_agreement: the function of agreement.py, bound to the new pairs of the round.
+            measure_agreement: the function of agreement.py, bound to the new pairs of the round. None if the round
+                continues with earlier samples: it keeps the scale, and the next agreement covers its change too.
 
         Returns:
             The mean of each metric over the whole round, including the steps before `first_step`, and the counts
@@ -208,9 +209,10 @@ class Trainer:
         measures_change = self.config.follows_drift or self.config.follows_agreement
         return self.algorithm.baseline or self.algorithm.needs_log_ratio or measures_change
 
-    def _start_round(self, round: TrainingRound, measure_agreement: AgreementFn) -> None:
+    def _start_round(self, round: TrainingRound, measure_agreement: AgreementFn | None) -> None:
         self._round_totals = {"steps": 0.0, "skipped_steps": 0.0}
-        if self._previous is not None and round.num_steps:
+        self.step_size.start_round()
+        if self._previous is not None and measure_agreement is not None and round.num_steps:
             use_previous_policy = partial(swap_parameters, self.parameters, self._previous)
             agreement = measure_agreement(use_previous_policy, _make_generator(self.seed, round.number, 0, "agreement"))
             # Averaged, like the drift, so that all processes have the same rate despite rounding.
@@ -220,7 +222,7 @@ class Trainer:
 
     def _end_round(self, round: TrainingRound) -> dict[str, float]:
         """Release the weights from the start of the round, and return its metrics."""
-        if self.config.follows_agreement and round.num_steps:
+        if self.config.follows_agreement and round.num_steps and self._previous is None:
             assert self._old is not None
             self._previous = _offload(self._old)
         self._old = None

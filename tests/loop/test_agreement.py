@@ -87,6 +87,7 @@ def test_samples_that_were_trained_on_give_no_agreement(tmp_path):
     assert report.phase.improve == 1
     assert report.training["steps"] == 4
     assert "agreement" not in report.training
+    assert report.training["step_scale"] == pytest.approx(report.phase.lr_scale * math.sqrt(report.selected / 16))
 
 
 def make_trainer(tmp_path: Path, **training: Any) -> Trainer:

@@ -63,9 +63,9 @@ def test_demo_counts_match_hand_computed_values():
     base, first, _, third, *_, last = (one.work for one in made.rounds)
     # 48 held-out prompts x 2 seeds at each scale, 10 steps, two rows a step at guidance 1.5; five rewards see each
     assert base["evaluate"] == last["evaluate"] == StageWork(images=2 * 96, scorings=2 * 480, passes=1920 + 960)
-    # 16 prompts x 4 samples in 10 guided steps, and three rewards
+    # 16 prompts x 4 samples in 10 guided steps, and four rewards
     assert first["sample"] == StageWork(images=64, passes=1280)
-    assert first["score"] == StageWork(images=64, scorings=192)
+    assert first["score"] == StageWork(images=64, scorings=256)
     # 2 epochs on 32 pairs, and two more passes for a loser; the drift of 4 guided samples at the start and 5 times
     assert first["train"] == StageWork(images=128, steps=8, passes=128 * 3 + 64 * 2 + 4 + 6 * 4 * 2)
     # the drift before and after rescaling, and two passes of each pair for the agreement

@@ -51,9 +51,10 @@ def add_endpoints(workspace: Workspace) -> None:
         arena = workspace.load()
         votes = arena.votes.all()
         standings = compute_standings(votes, arena.models.compute_id(ModelVariant(name=BASE)))
+        agreements = compute_agreements(votes, arena.models.penalties)
         return {
             "standings": [vars(standing) for standing in standings],
-            "agreements": [vars(agreement) | {"share": agreement.rate} for agreement in compute_agreements(votes)],
+            "agreements": [vars(agreement) | {"share": agreement.rate} for agreement in agreements],
         }
 
     functions: tuple[Callable[..., object], ...] = (list_models, compare, pair, vote, leaderboard)

@@ -238,11 +238,8 @@ class ComparisonRow:
     prompt: str
     seed: int
     images: dict[str, GeneratedImage]
-
-    @property
-    def best(self) -> dict[str, list[str]]:
-        """For each model, the rewards on which its image scores highest."""
-        return find_best_by_reward({name: image.scores for name, image in self.images.items()})
+    best: dict[str, list[str]]
+    """For each model, the rewards on which its image scores best."""
 
 
 def generate_comparison(
@@ -279,7 +276,8 @@ def generate_comparison(
                 task_index += 1
         for index, seed in enumerate(settings.seeds):
             images = {name: column[index] for name, column in columns.items()}
-            rows.append(ComparisonRow(prompt=prompt, seed=seed, images=images))
+            best = find_best_by_reward({name: image.scores for name, image in images.items()}, models.penalties)
+            rows.append(ComparisonRow(prompt=prompt, seed=seed, images=images, best=best))
         yield list(rows)
 
 
@@ -312,14 +310,19 @@ def _generate_column(
     # Each seed gets a disjoint range of candidate seeds.
     seeds = [seed * best_of + index for seed in settings.seeds for index in range(best_of)]
     images = models.generate(variant, prompt, seeds, settings.image_settings, progress=progress)
-    return [images[best] for best in find_best_in_groups([image.scores.get(reward) for image in images], best_of)]
+    sign = -1 if reward in models.penalties else 1
+    scores = [sign * image.scores[reward] if reward in image.scores else None for image in images]
+    return [images[best] for best in find_best_in_groups(scores, best_of)]
 
 
-def find_best_by_reward(scores: Mapping[str, Mapping[str, float]]) -> dict[str, list[str]]:
-    """Find the highest-scoring image for each reward.
+def find_best_by_reward(
+    scores: Mapping[str, Mapping[str, float]], penalties: Sequence[str] = ()
+) -> dict[str, list[str]]:
+    """Find the best image for each reward.
 
     Args:
         scores: the scores, by image name and reward name.
+        penalties: the names of the rewards for which lower is better.
 
     Returns:
         For each image, the rewards on which it wins. A reward with a tie or a single score has no winner.
@@ -327,7 +330,7 @@ def find_best_by_reward(scores: Mapping[str, Mapping[str, float]]) -> dict[str, 
     scores_by_reward: dict[str, dict[str, float]] = {}
     for name, image_scores in scores.items():
         for reward, score in image_scores.items():
-            scores_by_reward.setdefault(reward, {})[name] = score
+            scores_by_reward.setdefault(reward, {})[name] = -score if reward in penalties else score
 
     best: dict[str, list[str]] = {name: [] for name in scores}
     for reward, reward_scores in scores_by_reward.items():

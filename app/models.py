@@ -111,6 +111,7 @@ class ModelManager:
         model: the base model, which is loaded immediately.
         loras: the available LoRAs. Each is loaded on first use, and again after its file has changed.
         rewards: the rewards that score every image.
+        penalties: the names of the rewards for which lower is better.
         prompts: prompts with input images, for image-conditioned models.
         device: the device to load the pipeline on.
         pipeline: a loaded pipeline to use instead of `model.path`.
@@ -127,6 +128,7 @@ class ModelManager:
         loras: Sequence[LoraFile],
         rewards: Sequence[Reward] = (),
         *,
+        penalties: Sequence[str] = (),
         prompts: Sequence[Prompt] = (),
         device: str = "cpu",
         pipeline: Any = None,
@@ -145,6 +147,7 @@ class ModelManager:
                 component.requires_grad_(False).eval()
         self.loras = {lora.name: lora for lora in loras}
         self.rewards = list(rewards)
+        self.penalties = penalties
         self._prompts_with_images = {prompt.text: prompt for prompt in prompts if prompt.input_images}
         self.device_queue = device_queue or DeviceQueue()
         self.guidance = GuidanceArgument(self.pipeline)

@@ -76,6 +76,8 @@ class AppState:
     """Prompts of the arena."""
     defaults: ComparisonSettings
     """Initial settings of the Compare tab."""
+    penalties: list[str] = field(default_factory=list)
+    """The names of the rewards with a negative weight, for which lower is better."""
     runs: list[SavedRun] = field(default_factory=list)
     """The runs that trained the LoRAs, to compare their base model with the app's."""
     warnings: list[str] = field(default_factory=list)
@@ -127,6 +129,8 @@ def load_app_state(
         run_configs = [template]
     prompts = _choose_prompts(config.prompts, run_configs, model, warnings)
     rewards = _build_rewards(config.rewards, [*run_configs, *vote_configs], device, warnings)
+    trained_rewards = config.rewards or [reward for run_config in run_configs for reward in run_config.rewards]
+    weights = {reward.reported_name: reward.weight for reward in reversed(trained_rewards)}  # the newest run decides
 
     default_configs = [run.config for run in source_runs] or ([template] if template else run_configs)
     defaults = ComparisonSettings(
@@ -146,6 +150,7 @@ def load_app_state(
         rewards=rewards,
         prompts=prompts,
         defaults=defaults,
+        penalties=[name for name, weight in weights.items() if weight < 0],
         runs=saved_runs,
         warnings=warnings,
     )

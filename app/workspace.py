@@ -132,7 +132,13 @@ class Workspace:
         state = load_app_state(self.config, self.runs, self.device, self._template)
         loras = [*state.loras, *self._uploads]
         models = ModelManager(
-            state.model, loras, state.rewards, prompts=state.prompts, device=self.device, device_queue=self.device_queue
+            state.model,
+            loras,
+            state.rewards,
+            penalties=state.penalties,
+            prompts=state.prompts,
+            device=self.device,
+            device_queue=self.device_queue,
         )
         self.model = state.model
         self.has_guidance = models.guidance.exists

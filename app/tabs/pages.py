@@ -56,14 +56,14 @@ def render_pair(pair: Pair, prompt: Prompt) -> str:
     return render("pair", prompt=prompt, sides={"Left": _view_png(pair.left.png), "Right": _view_png(pair.right.png)})
 
 
-def render_vote_result(vote: Vote) -> str:
+def render_vote_result(vote: Vote, penalties: Sequence[str]) -> str:
     """Render `vote`, revealing the model and the scores of each side."""
-    best = find_best_by_reward({"left": vote.left_scores, "right": vote.right_scores})
+    best = find_best_by_reward({"left": vote.left_scores, "right": vote.right_scores}, penalties)
     names = get_display_names([vote.left, vote.right])
     return render("reveal", vote=vote, verdict=CHOICE_LABELS[vote.choice], names=names, best=best)
 
 
-def render_leaderboard(votes: Sequence[Vote], reference: str | None) -> str:
+def render_leaderboard(votes: Sequence[Vote], reference: str | None, penalties: Sequence[str]) -> str:
     """Render the leaderboard and the agreement tables. `reference` is the id of the model with 0 points."""
     standings = compute_standings(votes, reference)
     for standing in standings:
@@ -74,7 +74,7 @@ def render_leaderboard(votes: Sequence[Vote], reference: str | None) -> str:
         standings=standings,
         reference=reference,
         names=get_display_names([standing.model for standing in standings]),
-        agreements=compute_agreements(votes),
+        agreements=compute_agreements(votes, penalties),
         raters=compute_consensus(votes),
     )
 

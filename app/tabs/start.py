@@ -189,9 +189,10 @@ class StartTab:
             template = self._find_template(form)
         except RaftdiffError as error:
             return {self.model_error: pages.render_error(error)}
+        rewards = [f"less {name}" if name in template.penalties else name for name in template.trained_rewards]
         updates: Updates = {
             self.model_error: "",
-            self.reward: gr.Radio(info=f"Recommended for this model: {' and '.join(template.trained_rewards)}."),
+            self.reward: gr.Radio(info=f"Recommended for this model: {', '.join(rewards)}."),
             self.name: gr.Textbox(placeholder=self.workspace.queue.make_unique_name(template.name)),
         }
         for key, box in self.settings.items():

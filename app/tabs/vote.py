@@ -101,8 +101,9 @@ class VoteTab:
         if arena.is_blind_test:
             results = pages.render_status("The results are hidden until the blind test ends.")
         else:
-            results = pages.render_vote_result(last_vote) if last_vote else ""
-            results += pages.render_leaderboard(votes, arena.models.compute_id(ModelVariant(name=BASE)))
+            results = pages.render_vote_result(last_vote, arena.models.penalties) if last_vote else ""
+            base_id = arena.models.compute_id(ModelVariant(name=BASE))
+            results += pages.render_leaderboard(votes, base_id, arena.models.penalties)
         count = len(arena.list_new_votes())
         is_ready = count >= MIN_VOTES
         return {

@@ -58,7 +58,7 @@ def read_rewards(
     for item in split_lines(weights.replace(",", "\n")):
         name, _, weight = (part.strip() for part in item.partition("="))
         reward = rewards.get(name) or get_by_name("reward", name, available).model_dump()
-        rewards[name] = reward | {"weight": weight or 1.0}
+        rewards[name] = reward | {"weight": weight or reward["weight"]}
     judges = [judge for judge in template.evaluation.held_out_rewards if judge.reported_name not in rewards]
     return {"rewards": list(rewards.values()), "evaluation.held_out_rewards": judges}
 

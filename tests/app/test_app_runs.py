@@ -17,7 +17,7 @@ import pytest
 import torch
 
 from raftdiff.app import grid
-from raftdiff.app.comparison import ComparisonSettings, fill_image_settings
+from raftdiff.app.comparison import ComparisonSettings, fill_image_settings, generate_comparison
 from raftdiff.app.models import ImageSettings, LoraFile, ModelManager
 from raftdiff.app.runs import RunFolder, RunIndex
 from raftdiff.app.state import AppConfig, AppState, load_app_state
@@ -33,7 +33,7 @@ from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import append_metrics, read_metrics
 from raftdiff.storage.samples import SampleStore
 from support.rounding import assert_different, assert_same
-from support.tiny_app import make_run, run_config, save_model
+from support.tiny_app import make_run, run_config, save_model, write_lora
 
 pytestmark = pytest.mark.integration
 
@@ -122,6 +122,21 @@ def test_selecting_a_model_frees_the_previous_one(tab, tmp_path):
     workspace.config = replace(workspace.config, host="0.0.0.0")
     with pytest.raises(ConfigError, match="--base"):
         workspace.select(other)
+
+
+def test_lowest_score_wins_if_the_run_has_a_negative_weight(copied_runs):
+    config = copied_runs.open("first").config.model_copy(update={"rewards": [RewardConfig(name="jpeg", weight=-1)]})
+    config.paths.config.write_text(dump_saved_config(config))
+    write_lora(copied_runs.folder / "other", seed=0)
+    loras = [str(config.folder), str(copied_runs.folder / "other")]
+    models = Workspace(AppConfig(runs=copied_runs.folder, loras=loras), "cpu").load().models
+    settings = {"prompts": ("a cat",), "steps": 2}
+    [rows] = generate_comparison(ComparisonSettings(**settings, seeds=(0, 1, 2, 3), loras=("other",)), models)
+    gains = [row.images["other"].scores["jpeg"] - row.images["base"].scores["jpeg"] for row in rows]
+    assert any(gains)
+    assert ["jpeg" in row.best["other"] for row in rows] == [gain < 0 for gain in gains]
+    [[chosen]] = generate_comparison(ComparisonSettings(**settings, best_of=4, rank_by="jpeg"), models)
+    assert chosen.images["base"].scores["jpeg"] == min(row.images["base"].scores["jpeg"] for row in rows)
 
 
 def test_training_samples_are_charted_by_their_raw_scores(runs):

@@ -80,6 +80,11 @@ def test_form_changes_rewards_prompts_and_numbers(tab):
     assert config.rounds == 3
 
 
+def test_form_shows_and_keeps_a_negative_weight(tab):
+    assert "less brightness" in tab._show_template(fill(tab))[tab.reward].info
+    assert tab._read_form(fill(tab, weights="brightness")).penalties == ["brightness"]
+
+
 def test_judge_is_asked_about_the_principle(tab):
     [judge] = tab._read_form(fill(tab, reward=JUDGE, principle="It is {blue}.")).rewards
     assert "It is {blue}?" in judge.options["question"]

@@ -261,6 +261,8 @@ def test_agreement_ignores_ties():
     # All votes are on one prompt, so they count as one: Wilson's interval for two thirds of a vote.
     assert agreement.low == pytest.approx(0.0942, abs=1e-3) and agreement.high == pytest.approx(0.9742, abs=1e-3)
     assert compute_agreements([make_vote("a", "b", "bad", 1, 2)]) == []
+    [as_penalty] = compute_agreements(votes, [agreement.reward])
+    assert as_penalty.agreed == agreement.votes - agreement.agreed
 
 
 def test_krippendorff_alpha_matches_published_example():

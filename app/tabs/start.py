@@ -62,6 +62,7 @@ REWARDS = [
     ('Legible text\nOCR looks for what your prompts put in "quotes".', "ocr"),
     ("My own principle\nA vision-language model judges by your words.", JUDGE),
 ]
+REWARDS_WITHOUT_GRADIENT = ("ocr", JUDGE)
 SETTINGS = {
     "rounds": "Rounds",
     "prompts.per_round": "Prompts per round",
@@ -79,7 +80,7 @@ MAX_LIVE_SAMPLES_PER_PROMPT = 1_024
 PROMPT_BOX: EventOptions = {"lines": 2, "max_lines": 6, "max_length": 200_000}
 LINE_BOX: EventOptions = {"max_lines": 1, "max_length": 1_000}
 IMAGE_BOX: EventOptions = {"file_count": "multiple", "file_types": ["image", *CAPTION_EXTENSIONS], "height": 170}
-MODEL_HINT = "Choose one, or type a Hub name or the path of your checkpoint. shapes is a toy model that needs no GPU."
+MODEL_HINT = "Choose one, or type a Hub name or your checkpoint's path. shapes is only for practice, without a GPU."
 TRIGGER_HINT = "A rare word that stands for your photos in a prompt, such as “sks dog”."
 
 
@@ -234,6 +235,9 @@ class StartTab:
         overrides |= read_rewards(template, available, reward, form[self.principle], form[self.weights])
         if form[self.algorithm] not in (RECOMMENDED, template.algorithm.name):
             overrides["algorithm"] = {"name": form[self.algorithm]}
+        lacks_gradient = template.algorithm.name == "reward-gradient" and reward in REWARDS_WITHOUT_GRADIENT
+        if form[self.algorithm] == RECOMMENDED and lacks_gradient:
+            overrides["algorithm"] = {"name": "raft"}
         name = form[self.name].strip() or self.workspace.queue.make_unique_name(template.name)
         try:
             return self.templates.derive_run(template, name, overrides)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from os.path import exists, expanduser, realpath
 from pathlib import Path
 from typing import Literal
@@ -11,17 +11,20 @@ from typing import Literal
 from raftdiff.app.runs import RunIndex
 from raftdiff.app.security import LOOPBACK
 from raftdiff.app.state import AppConfig
-from raftdiff.assembly.checks import check_run
+from raftdiff.assembly.checks import check_reward_coverage, check_run
 from raftdiff.assembly.prompts import build_prompts
 from raftdiff.assembly.resolve import resolve
+from raftdiff.assembly.rewards import get_requirement
 from raftdiff.assembly.triggers import resolve_triggers
 from raftdiff.config.loading import list_presets, load_config, load_preset, parse_config
 from raftdiff.config.overrides import set_setting
 from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError
 from raftdiff.core.registry import REWARDS
+from raftdiff.core.types import Prompt
 from raftdiff.pipelines.diffusion.loading import load_empty_pipeline, resolve_config_path
 from raftdiff.pipelines.diffusion.single_file import is_single_file
+from raftdiff.reward_models.requirements import find_inapplicable, list_columns
 
 Goal = Literal["reward", "votes", "photos"]
 """What a run learns from."""
@@ -112,8 +115,13 @@ class ConfigTemplates:
         location = {"name": name, "output": str(self._app_config.runs), "remote_uri": None}
         config = _override(template, {**overrides, **location})
         resolved = resolve(config)
-        resolve_triggers(resolved, check_run(resolved))
-        build_prompts(config)
+        algorithm = check_run(resolved)
+        resolve_triggers(resolved, algorithm)
+        prompts, held_out = build_prompts(config, trains_on_prompts=algorithm.trains_on != "data")
+        # The page has no field to remove a held-out reward that does not apply to the user's prompts.
+        judges = [judge for judge in config.evaluation.held_out_rewards if _can_score(resolved, judge, held_out)]
+        config = _override(config, {"evaluation.held_out_rewards": judges})
+        check_reward_coverage(resolve(config), algorithm, prompts, held_out, {}, allow_code=False)
         return config
 
     def _list_templates(self, model: ModelConfig) -> list[RunConfig]:
@@ -145,6 +153,12 @@ class ConfigTemplates:
         resolved = Path(realpath(expanduser(path)))
         if not any(resolved.is_relative_to(folder.resolve()) for folder in config.model_folders):
             raise ConfigError("Type a Hub name, or a path in a folder that the app was given with --model-folder.")
+
+
+def _can_score(config: RunConfig, reward: RewardConfig, prompts: Sequence[Prompt]) -> bool:
+    """Return whether a reward applies to any of the prompts."""
+    requirement = get_requirement(config, reward, {}, list_columns(prompts), allow_code=False)
+    return not find_inapplicable(requirement, prompts).all()
 
 
 def _override(config: RunConfig, overrides: Mapping[str, object]) -> RunConfig:

@@ -91,6 +91,25 @@ def test_judge_is_asked_about_the_principle(tab):
     assert "{prompt}" in judge.options["question"]
 
 
+@pytest.mark.parametrize(("prompts", "is_kept"), [("a red circle", True), ("a cat", False)])
+def test_held_out_reward_is_dropped_if_it_applies_to_no_prompt(tab, prompts, is_kept):
+    judges = tab._read_form(fill(tab, prompts=prompts)).evaluation.held_out_rewards
+    assert ("shapes-oracle" in [judge.name for judge in judges]) == is_kept
+
+
+def test_ocr_needs_prompts_with_quotes(tab):
+    pytest.importorskip("rapidocr")
+    with pytest.raises(RaftdiffError, match="double quotes"):
+        tab._read_form(fill(tab, reward="ocr"))
+    assert tab._read_form(fill(tab, reward="ocr", prompts='a sign "OPEN"')).trained_rewards == ["ocr"]
+
+
+@pytest.mark.parametrize(("reward", "algorithm"), [("clip", "reward-gradient"), (JUDGE, "raft")])
+def test_recommended_algorithm_suits_the_reward(tab, reward, algorithm):
+    form = fill(tab, model=load_preset("klein").model.path, reward=reward, principle="It is blue")
+    assert tab._read_form(form).algorithm.name == algorithm
+
+
 def test_each_model_has_a_template_for_each_goal(tab):
     for model in tab.templates.list_choices():
         steps = tab.templates.find("reward", model).sampling.num_inference_steps

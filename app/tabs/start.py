@@ -265,8 +265,11 @@ class StartTab:
     def _measure(self, form: Form, request: gr.Request) -> str:
         config = self._read_form(form)
         on_status = self.requests.start(request)
+        measure = not self.workspace.queue.list_active()
+        if measure and self.workspace.device != "cpu":
+            self.workspace.unload()  # the probe loads its own copy of the model
         with self.workspace.device_queue.acquire(on_status):
-            estimate = estimate_run(config, on_status, measure=not self.workspace.queue.list_active())
+            estimate = estimate_run(config, on_status, measure=measure)
         return pages.render("plan", **estimate._asdict())
 
     def _start(self, form: Form) -> Updates:

@@ -6,6 +6,7 @@ import json
 import os
 import sys
 import time
+import weakref
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -22,6 +23,7 @@ from raftdiff.app.state import AppConfig
 from raftdiff.app.tabs.compare import CompareTab
 from raftdiff.app.tabs.start import StartTab
 from raftdiff.app.tabs.vote import VoteTab
+from raftdiff.app.training.estimate import Estimate
 from raftdiff.app.training.form import JUDGE, NO_TRIGGER
 from raftdiff.app.training.queue import TrainingQueue
 from raftdiff.app.training.templates import ConfigTemplates, get_goal
@@ -390,6 +392,21 @@ def test_arena_reports_waiting_for_memory_during_training(voting, monkeypatch, t
     voting.workspace.queue.add(RunConfig(output=str(tmp_path)))
     *_, shown = voting._vote("left", "", "", "", request)
     assert "Waiting for the training" in shown[voting.pair]
+
+
+@pytest.mark.integration
+def test_measuring_frees_the_gpu_first(voting, tmp_path, monkeypatch):
+    tab = open_form(tmp_path)
+    tab.workspace = voting.workspace
+    tab.workspace.device = "cuda"
+    denoiser = weakref.ref(tab.workspace.load().models.denoiser)
+
+    def estimate_run(*args: Any, measure: bool) -> Estimate:
+        assert denoiser() is None
+        return Estimate("one hour", "")
+
+    monkeypatch.setattr("raftdiff.app.tabs.start.estimate_run", estimate_run)
+    assert "one hour" in tab._measure(fill(tab), gr.Request(session_hash="one"))
 
 
 def test_config_password_is_hidden_and_run_rejected(tmp_path):

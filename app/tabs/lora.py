@@ -130,16 +130,15 @@ class LoraTab:
             self.workspace.vote_on(name)
             return self._render_summary(name, run), make_link("vote")
         else:
-            self.queue.resume(name, _extend_rounds(run) if run and action == "improve" else None)
+            self.queue.resume(name, self._extend_rounds(run) if run and action == "improve" else None)
             self.workspace.make_room_for_training()
         return self._render_summary(name, run), make_link("lora", run=name)
 
-
-def _extend_rounds(run: RunFolder) -> int:
-    """Return the new total for a run that trains as many rounds again as it began with."""
-    if run.rounds_done < run.config.rounds and not run.config.minutes:
-        raise ConfigError(f"{run.name} ended early, and would do so again; its log says why. Train a new LoRA instead")
-    return run.rounds_done + run.given_config.rounds
+    def _extend_rounds(self, run: RunFolder) -> int:
+        """Return the new total for a run that trains as many rounds again as it began with."""
+        if run.rounds_done < run.config.rounds and not (run.config.minutes or self.queue.was_stopped(run.name)):
+            raise ConfigError(f"{run.name} ended early, and would do so again; its log says why. Train a new LoRA")
+        return run.rounds_done + run.given_config.rounds
 
 
 def describe_stage(stage: Stage | None) -> str:

@@ -109,7 +109,7 @@ class TrainingQueue:
         """Return the status of a run, which may have been started outside the app."""
         queued = self.list_runs().get(name)
         paths = RunPaths(self.runs / name)
-        was_stopped = self._get_stop_file(name).exists()
+        was_stopped = self.was_stopped(name)
         if queued and queued.state == "waiting":
             return "waiting"
         if queued and queued.state == "running":
@@ -119,6 +119,10 @@ class TrainingQueue:
         if not was_stopped and get_mtime(paths.lora) < get_mtime(self.folder / name / "started"):
             return "failed"
         return "finished" if is_finished(paths.folder) else "stopped"
+
+    def was_stopped(self, name: str) -> bool:
+        """Return whether `stop` was called since the run was last started."""
+        return self._get_stop_file(name).exists()
 
     def read_stage(self, name: str) -> Stage | None:
         """Return the latest stage of a run's process, or None while it loads its models."""

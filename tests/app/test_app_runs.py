@@ -84,6 +84,14 @@ def test_keep_improving_adds_rounds_once(tab):
     assert ">finished<" in click(tab, "stop", "first")
 
 
+def test_keep_improving_works_after_a_stop_in_its_first_round(tab):
+    run = tab.workspace.runs.open("first")
+    click(tab, "improve", "first")
+    run.paths.config.write_text(dump_saved_config(run.config.model_copy(update={"rounds": 4})))  # as `resume` does
+    assert ">finished<" in click(tab, "stop", "first")
+    assert ">waiting<" in click(tab, "improve", "first")
+
+
 def test_run_that_is_stopped_while_waiting_can_be_resumed(tab, runs):
     tab.queue.add(run_config(tab.queue.runs, "next", runs.parent / "model"))
     assert ">stopped<" in click(tab, "stop", "next")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Mapping, Sequence
 from os.path import exists, expanduser, realpath
@@ -25,6 +26,8 @@ from raftdiff.core.types import Prompt
 from raftdiff.pipelines.diffusion.loading import load_empty_pipeline, resolve_config_path
 from raftdiff.pipelines.diffusion.single_file import is_single_file
 from raftdiff.reward_models.requirements import find_inapplicable, list_columns
+
+logger = logging.getLogger(__name__)
 
 Goal = Literal["reward", "votes", "photos"]
 """What a run learns from."""
@@ -119,7 +122,12 @@ class ConfigTemplates:
         resolve_triggers(resolved, algorithm)
         prompts, held_out = build_prompts(config, trains_on_prompts=algorithm.trains_on != "data")
         # The page has no field to remove a held-out reward that does not apply to the user's prompts.
-        judges = [judge for judge in config.evaluation.held_out_rewards if _can_score(resolved, judge, held_out)]
+        judges = []
+        for judge in config.evaluation.held_out_rewards:
+            if _can_score(resolved, judge, held_out):
+                judges.append(judge)
+            else:
+                logger.warning("%s is not evaluated with %s, which applies to no prompt", name, judge.reported_name)
         config = _override(config, {"evaluation.held_out_rewards": judges})
         check_reward_coverage(resolve(config), algorithm, prompts, held_out, {}, allow_code=False)
         return config

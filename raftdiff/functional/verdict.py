@@ -225,7 +225,13 @@ def _summarize(history: History, round: int, kind: Kind, where: str = "") -> str
     unmoved = [name for name in history.config.trained_rewards if name not in risen + fallen]
     if kind == "healthy" and not risen:
         risen = ["the agreement with your pairs" if history.objective == HELD_OUT_PAIRS else "the combined reward"]
-    changes = {"got better": risen, "got worse": fallen, "did not clearly change": unmoved}
+    penalties = history.config.penalties
+    changes = {
+        "fell as intended": [name for name in risen if name in penalties],
+        "got better": [name for name in risen if name not in penalties],
+        "got worse": fallen,
+        "did not clearly change": unmoved,
+    }
     clauses = [f"{_join_names(names)} {change}" for change, names in changes.items() if names]
     return f"{recommendation}: {'; '.join(clauses)}." if clauses else f"{recommendation}."
 

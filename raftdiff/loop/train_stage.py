@@ -111,4 +111,4 @@ def _make_drift_probe(session: Session) -> DriftProbe:
     assert isinstance(policy, ImagePolicy)
     # In the highest band, a model that predicts noise has almost no error, so that sample alone would set the drift.
     max_quantile = 1 - 1 / NUM_NOISE_BANDS if run.config.training.timesteps == "balanced" else 1.0
-    return ImageDriftProbe(policy, chosen, run.batcher, max_quantile)
+    return ImageDriftProbe(policy, chosen, session.run.batcher, max_quantile)

@@ -94,9 +94,11 @@ def test_judge_is_asked_about_the_principle(tab):
 
 
 @pytest.mark.parametrize(("prompts", "is_kept"), [("a red circle", True), ("a cat", False)])
-def test_held_out_reward_is_dropped_if_it_applies_to_no_prompt(tab, prompts, is_kept):
-    judges = tab._read_form(fill(tab, prompts=prompts)).evaluation.held_out_rewards
+def test_held_out_reward_is_dropped_if_it_applies_to_no_prompt(tab, caplog, prompts, is_kept):
+    overrides = {"prompts.source": [prompts], "evaluation.prompts": None}
+    judges = tab.templates.derive_run(load_preset("shapes-aesthetic"), "new", overrides).evaluation.held_out_rewards
     assert ("shapes-oracle" in [judge.name for judge in judges]) == is_kept
+    assert ("shapes-oracle" in caplog.text) != is_kept
 
 
 def test_ocr_needs_prompts_with_quotes(tab):

@@ -96,7 +96,10 @@ def test_removed_pruning_option_names_its_replacement():
 @pytest.mark.integration
 def test_lora_of_other_base_is_rejected(tmp_path, model, finished_run):
     source = finished_run / "lora" / "pytorch_lora_weights.safetensors"
-    other = {name: tensor.repeat_interleave(2, dim=1) if "lora_A" in name else tensor for name, tensor in load_file(source).items()}
+    other = {
+        name: tensor.repeat_interleave(2, dim=1) if "lora_A" in name else tensor
+        for name, tensor in load_file(source).items()
+    }
     (tmp_path / "other").mkdir()
     save_file(other, tmp_path / "other" / source.name)
     arguments = ("sample", "--model", model, "--prompts", "a red circle", "--output", tmp_path / "images", "--lora")

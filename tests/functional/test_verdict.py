@@ -506,3 +506,8 @@ def test_summary_says_whether_to_use_the_model_and_what_changed(taste, clip, sta
     run = SimulatedRun({"taste": 1.0, "clip": 1.0}).add(taste=0, clip=0).add(taste=taste, clip=clip)
     assert run.verdict.summary.startswith(start)
     assert run.verdict.summary.partition(": ")[2] == changes
+
+
+def test_summary_says_that_a_reward_with_a_negative_weight_fell():
+    run = SimulatedRun({"brightness": -1.0}).add(brightness=0).add(brightness=-2)
+    assert compute_run_verdict(run.config, run.reports).summary == "Use this LoRA: brightness fell as intended."

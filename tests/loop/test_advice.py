@@ -71,7 +71,8 @@ def test_advice_changes_the_step_size_of_every_round(tmp_path, training):
     configs = [follow(config, advice.pop(), "smaller"), config, follow(config, advise(config, simulate("unchanged")))]
     runs = [run_rounds(make_pipeline_run(variant)).reports[1:] for variant in configs]
     for reports in zip(*runs, strict=True):
-        smaller, same, larger = (report.training["learning_rate"] for report in reports)
+        # Each run has its own agreement, which scales the rate further.
+        smaller, same, larger = (report.training["learning_rate"] / report.training["step_scale"] for report in reports)
         assert smaller < same < larger
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import asdict
 from operator import attrgetter
 from pathlib import Path
 
@@ -258,7 +259,7 @@ class StartTab:
             config = self._read_form(form)
             if config.rounds > MAX_LIVE_ROUNDS or config.sampling.samples_per_prompt > MAX_LIVE_SAMPLES_PER_PROMPT:
                 return pages.render_status("This run is too large for a live estimate. Measure it instead.")
-            return pages.render("plan", **self.live_estimator.estimate(config)._asdict())
+            return pages.render("plan", **asdict(self.live_estimator.estimate(config)))
         except RaftdiffError as error:  # common while the user types, so it is not a pop-up
             return pages.render_status(f"No estimate yet. {error}")
 
@@ -270,7 +271,7 @@ class StartTab:
             self.workspace.unload()  # the probe loads its own copy of the model
         with self.workspace.device_queue.acquire(on_status):
             estimate = estimate_run(config, on_status, measure=measure)
-        return pages.render("plan", **estimate._asdict())
+        return pages.render("plan", **asdict(estimate))
 
     def _start(self, form: Form) -> Updates:
         workspace = self.workspace

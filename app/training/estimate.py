@@ -11,9 +11,10 @@ import multiprocessing
 import os
 import signal
 from contextlib import closing, suppress
+from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from threading import Lock, Timer
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -34,7 +35,8 @@ STATUS_INTERVAL_S = 0.2
 IDLE_TIMEOUT_S = 300  # an idle worker holds about 1 GB of RAM
 
 
-class Estimate(NamedTuple):
+@dataclass(frozen=True)
+class Estimate:
     """A plan as text."""
 
     summary: str

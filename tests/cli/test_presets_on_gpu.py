@@ -16,7 +16,7 @@ pytestmark = NEEDS_GPU
 @pytest.mark.parametrize("name", mark_slow(sorted(set(list_presets()) - set(large_presets())), except_for=("demo",)))
 def test_built_in_preset_trains_resumes_and_exports(name, tmp_path):
     config = load_preset(name)
-    prompt_set = config.prompts.source.partition("/")[0]
+    prompt_set = "shapes:open" if name == "demo" else config.prompts.source.partition("/")[0]
     options = ["--rounds=2", "--prompts.per_round=2", "--training.steps=1", "--training.batch_size=4"]
     options += [f"--evaluation.prompts={prompt_set}/2/99", "--evaluation.seeds_per_prompt=1"]
     if config.model.modality == "image":

@@ -311,7 +311,8 @@ def test_run_stops_after_three_harmful_rounds_and_exports_the_least_harmful(tmp_
 @pytest.mark.integration
 @pytest.mark.parametrize(("early_stopping", "factor"), [(True, 0.5), (False, 1.0)])
 def test_run_with_a_fixed_rate_goes_back_after_harm(tmp_path, early_stopping, factor):
-    settings = {"training": {"learning_rate": 1e-3}, "evaluation": {"early_stopping": early_stopping}}
+    training = {"learning_rate": 1e-3, "schedule": "inverse-sqrt"}
+    settings = {"training": training, "evaluation": {"early_stopping": early_stopping}}
     run, display = make_scripted_run(tmp_path, [0, -1, 1], **settings)
     assert run_rounds(run).reports[2].training["learning_rate"] == pytest.approx(factor * 1e-3 / 2**0.5)
     assert ("going back to the base model" in display.text) == early_stopping

@@ -71,7 +71,9 @@ def test_only_the_first_round_and_the_ends_of_blocks_are_saved(whole_run):
 def test_plan_counts_the_passes_of_small_rounds(whole_run):
     run = make_pipeline_run(whole_run.config)
     plan = build_static_plan(run.config, run.algorithm, counts=InputCounts(len(PROMPTS), len(PROMPTS), 0))
-    assert plan.total_passes == sum(cost.passes for report in whole_run.reports for cost in report.costs)
+    num_passes = sum(cost.passes for report in whole_run.reports for cost in report.costs)
+    num_tied_pairs = sum(2 - report.selected for report in whole_run.reports[2:])  # the agreement skips them
+    assert plan.total_passes == num_passes + 2 * num_tied_pairs
 
 
 def train_until_death_in_round_4(config: RunConfig, last_stage: str) -> None:

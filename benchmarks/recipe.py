@@ -90,7 +90,7 @@ STUDENT_CASES = {
 }
 COLUMNS = ["case", "algorithm", "gain, by seed", "mean", "in stds", "judge", "diversity", "verdicts"]
 COLUMNS += ["passes", "CPU seconds", "rounds near the target drift"]
-VERSION_COLUMNS = ["older gain, by seed", "passes to its mean, over its own"]
+VERSION_COLUMNS = ["older gain, by seed", "passes to that gain, over its own"]
 FULLY_RIGHT = "fully-right"
 # By case or task, in their own units. Other cases report the combined reward.
 GAIN_METRICS = {
@@ -425,7 +425,8 @@ def compare_versions(case: str, results: Sequence[Result], old_results: Sequence
     """Return the cells of `VERSION_COLUMNS`."""
     old_gains = [compute_gain(case, result) for result in old_results]
     old_passes = mean(count_training_passes(result.reports) for result in old_results)
-    passes = mean(count_passes_to_gain(case, result, mean(old_gains)) for result in results)
+    # Paired, because a run's seed also decides the images that it is evaluated on.
+    passes = mean(count_passes_to_gain(case, result, gain) for result, gain in zip(results, old_gains, strict=True))
     return [", ".join(f"{gain:+.2f}" for gain in old_gains), f"{passes / old_passes:.2f}"]
 
 

@@ -156,7 +156,7 @@ def test_invalid_form_is_rejected(tab, values, message):
 def test_typed_prompt_is_never_read_as_a_file(tab, tmp_path):
     secret = tmp_path / "my secret.txt"
     secret.write_text("a secret")
-    assert tab._read_form(fill(tab, prompts=str(secret))).prompts.source == [str(secret)]
+    assert tab._read_form(fill(tab, reward="clip", prompts=str(secret))).prompts.source == [str(secret)]
 
 
 def test_typed_model_runs_no_code(tab, tmp_path):

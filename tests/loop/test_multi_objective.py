@@ -166,7 +166,9 @@ def test_size_and_detail_rewards_are_statistics(name, options):
 
 
 def test_mean_reward_of_the_samples_rises_on_the_scale_of_the_base_model(tmp_path):
-    config = make_tiny_config(tmp_path, rounds=4, sampling={"samples_per_prompt": 8}, training={"learning_rate": 0.02})
+    config = make_tiny_config(
+        tmp_path, rounds=4, sampling={"samples_per_prompt": 8}, evaluation={"seeds_per_prompt": 8}
+    )
     base, first, *_, last = run_rounds(make_three_weights_run(config)).reports
     std = pstdev(base.evaluations[0].per_sample["redness"])
     rise = last.rewards["reward"] - first.rewards["reward"]

@@ -18,7 +18,7 @@ from typing import Any
 from raftdiff import RunConfig, plan_run
 from raftdiff.config.loading import load_preset
 from raftdiff.planning.gpus import find_gpu
-from raftdiff.reporting.tables import format_estimate
+from raftdiff.reporting.formatting import format_estimate
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # tools/ is not installed
 

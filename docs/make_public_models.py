@@ -17,7 +17,7 @@ from pathlib import Path
 
 from raftdiff.core.types import Interval, JsonObject
 from raftdiff.reporting.comparison import RESULTS_FILE
-from raftdiff.reporting.tables import MISSING_VALUE, format_interval
+from raftdiff.reporting.formatting import MISSING_VALUE, format_interval
 
 PAGE = Path(__file__).with_name("results.md")
 RESULTS_DIR = Path(__file__).with_name("results")

@@ -13,9 +13,9 @@ from raftdiff.app.workspace import Workspace
 from raftdiff.core.errors import ConfigError
 from raftdiff.reporting.charts import draw_charts
 from raftdiff.reporting.display import Stage
+from raftdiff.reporting.formatting import format_estimate
 from raftdiff.reporting.images import view_pair
 from raftdiff.reporting.report import sum_stage_costs
-from raftdiff.reporting.tables import format_estimate
 from raftdiff.reward_models.preferences.votes import describe_vote_model
 
 from . import pages

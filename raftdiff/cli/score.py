@@ -16,10 +16,10 @@ from raftdiff.config.schema import DataConfig
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.user_data import load_texts, read_folder
 from raftdiff.functional.intervals import paired_interval
-from raftdiff.reporting.tables import write_csv
 from raftdiff.reward_models.requirements import describe_coverage
 from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.terminal import Console, Table
+from raftdiff.storage.files import write_csv
 
 
 @dataclass

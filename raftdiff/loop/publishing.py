@@ -36,12 +36,11 @@ from raftdiff.reporting.model_card import (
     write_model_card,
 )
 from raftdiff.reporting.result import Result
-from raftdiff.reporting.tables import flatten_metrics
 from raftdiff.reporting.tracking import Tracker
 from raftdiff.runtime.batches import group_indices
 from raftdiff.runtime.cost_tracker import count_training_passes
 from raftdiff.storage.files import publish_folder, publish_safetensors, remove, sort_header, write_file
-from raftdiff.storage.metrics import append_metrics, find_comfyui_lora
+from raftdiff.storage.metrics import append_metrics, find_comfyui_lora, flatten_metrics
 from raftdiff.storage.samples import SampleStore
 
 from .budget import count_rounds_per_checkpoint, ends_block, get_stop_reason

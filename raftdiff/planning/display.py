@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftdiff.reporting.tables import format_estimate
+from raftdiff.reporting.formatting import format_estimate
 from raftdiff.runtime.terminal import Console, Table
 
 from .plan import Plan

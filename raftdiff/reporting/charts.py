@@ -8,7 +8,8 @@ from dataclasses import dataclass
 
 from raftdiff.core.types import Interval, RoundReport
 
-from .tables import MetricRole, format_guidance, format_number, get_metric_roles
+from .formatting import format_number
+from .tables import MetricRole, format_guidance, get_metric_roles
 
 NOT_CHARTED = ("steps", "skipped_steps")  # training metrics without a chart
 X_PADDING = 8  # SVG units between the edges of the plot area and the outermost points

@@ -15,7 +15,7 @@ from raftdiff.functional.intervals import seeds_interval
 from raftdiff.runtime.terminal import Table
 from raftdiff.storage.files import write_file
 
-from .tables import MISSING_VALUE, format_interval
+from .formatting import MISSING_VALUE, format_interval
 
 MetricValues = Mapping[str, Sequence[float]]
 """The values of each metric for the held-out samples of one model, ordered by prompt, then seed."""

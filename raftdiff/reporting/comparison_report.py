@@ -9,11 +9,12 @@ from raftdiff.storage.files import write_file
 
 from .charts import Chart, Curve, draw_chart
 from .comparison import format_interval_note
+from .formatting import format_interval
 from .images import SampleView, pair_samples, view_sample
 from .outcomes import DRIFT, Comparison, RunOutcome, get_paired_metrics, group_by_method
 from .pages import render_page
 from .report import dump_redacted_settings
-from .tables import MetricRole, classify_gain, format_interval, get_metric_roles
+from .tables import MetricRole, classify_gain, get_metric_roles
 
 MAX_PROMPTS_SHOWN = 12  # with their samples, in the report
 

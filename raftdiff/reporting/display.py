@@ -28,7 +28,8 @@ from raftdiff.functional.evaluation import HELD_OUT_PAIRS, count_samples
 from raftdiff.runtime.terminal import Console, to_literal_text
 from raftdiff.storage.files import write_file
 
-from .tables import count_rounds_per_row, format_duration, format_interval
+from .formatting import format_duration, format_interval
+from .tables import count_rounds_per_row
 
 REDRAW_INTERVAL_S = 0.3  # between updates of a notebook's output
 STAGE_FILE_ENV = "RAFTDIFF_STAGE_FILE"  # if it is set, the display also writes each `Stage` to this file, as JSON

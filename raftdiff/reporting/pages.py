@@ -10,7 +10,7 @@ import jinja2
 
 from raftdiff.core.types import Interval
 
-from .tables import MISSING_VALUE, format_bytes, format_duration, format_number
+from .formatting import MISSING_VALUE, format_bytes, format_duration, format_number
 
 TEMPLATES = Path(__file__).parent / "templates"
 

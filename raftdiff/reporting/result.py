@@ -18,14 +18,15 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Evaluation, RoundReport, Sample
 from raftdiff.functional.verdict import Verdict, compute_run_verdict, get_export_evaluations
 from raftdiff.runtime.checks import Check
-from raftdiff.storage.metrics import find_comfyui_lora
+from raftdiff.storage.metrics import find_comfyui_lora, flatten_metrics
 from raftdiff.storage.reference_matches import MatchStore
 from raftdiff.storage.samples import open_evaluation_store
 
 from .charts import build_held_out_curves, draw_chart
+from .formatting import format_interval
 from .images import make_pair_grid, pair_samples, view_pair
 from .pages import render_page
-from .tables import MetricRow, build_metric_rows, flatten_metrics, format_interval
+from .tables import MetricRow, build_metric_rows
 from .usage import describe_usage
 
 if TYPE_CHECKING:

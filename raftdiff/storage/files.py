@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import csv
 import ctypes
 import errno
 import hashlib
+import io
 import json
 import os
 import re
@@ -12,7 +14,7 @@ import secrets
 import shutil
 import sys
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -530,3 +532,19 @@ def _exchange(first: Path, second: Path) -> bool:
     first_name = os.fsencode(first.absolute())
     second_name = os.fsencode(second.absolute())
     return renameat2 is not None and renameat2(_AT_FDCWD, first_name, _AT_FDCWD, second_name, _RENAME_EXCHANGE) == 0
+
+
+def write_csv(path: Path, header: Iterable[str], rows: Iterable[Iterable[object]]) -> None:
+    """Write a CSV file atomically.
+
+    Args:
+        path: the file.
+        header: the column names.
+        rows: the cells of each row. None becomes an empty cell.
+
+    Raises:
+        StorageError: the file cannot be written.
+    """
+    text = io.StringIO()
+    csv.writer(text).writerows([header, *rows])
+    write_file(path, text.getvalue().encode())

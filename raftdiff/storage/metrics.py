@@ -155,3 +155,18 @@ def _null_to_nan(value: object) -> object:
     if isinstance(value, list):
         return [_null_to_nan(item) for item in value]
     return math.nan if value is None else value
+
+
+def flatten_metrics(report: RoundReport) -> dict[str, float]:
+    """Flatten the metrics of a round for an experiment tracker or a data frame.
+
+    Returns:
+        Scalars by names such as `train/loss` and `held-out/clip`. For all guidance scales but the first, names end in
+        `/guidance-<scale>`.
+    """
+    values = {f"train/{name}": value for name, value in report.training.items()}
+    values |= {f"samples/{name}": value for name, value in report.rewards.items()}
+    for index, evaluation in enumerate(report.evaluations):
+        suffix = f"/guidance-{evaluation.guidance_scale:g}" if index else ""
+        values |= {f"held-out/{name}{suffix}": interval.mean for name, interval in evaluation.metrics.items()}
+    return values | {f"seconds/{cost.stage}": cost.seconds for cost in report.costs}

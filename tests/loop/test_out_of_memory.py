@@ -19,7 +19,7 @@ from raftdiff.functional.diversity import compute_pixel_features
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.reporting.result import Result
-from raftdiff.reporting.tables import flatten_metrics
+from raftdiff.storage.metrics import flatten_metrics
 from support.tiny_runs import make_pipeline_run, make_tiny_config, read_exported_adapter
 from support.tiny_text import make_text_config, make_text_run
 

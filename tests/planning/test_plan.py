@@ -29,8 +29,8 @@ from raftdiff.planning.plan import PerformanceEstimate, Plan, StageWork
 from raftdiff.planning.probe import LONG_PROBE_STEPS, build_measured_plan
 from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.planning.summary import format_summary, list_warnings
+from raftdiff.reporting.formatting import format_bytes, format_estimate
 from raftdiff.reporting.model_card import MODEL_CARD_FILE, PREVIEW_FILE
-from raftdiff.reporting.tables import format_bytes, format_estimate
 from raftdiff.shapes import WEIGHTS_DIR
 from support import tiny_models
 from support.cli import run_cli, run_cli_failing

@@ -14,7 +14,7 @@ from raftdiff.config.loading import load_config, parse_config
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.pipelines.diffusion.patches import make_safe_decode
 from raftdiff.planning.gpus import detect_local_gpu, find_gpu
-from raftdiff.reporting.tables import format_estimate
+from raftdiff.reporting.formatting import format_estimate
 from support.cli import run_cli
 from support.gpu import GPU, align_briefly, flatten_trained_weights, load_trained_weights, needs_gpu
 from support.tiny_runs import make_tiny_pipeline

@@ -13,7 +13,7 @@ import pytest
 
 from raftdiff.core.errors import DataError, MissingExtraError
 from raftdiff.reporting.display import NotebookDisplay
-from raftdiff.reporting.tables import format_interval
+from raftdiff.reporting.formatting import format_interval
 from raftdiff.storage.samples import open_evaluation_store
 from support.align import align
 from support.tiny_runs import PROMPTS, make_tiny_config, make_tiny_pipeline, redness

@@ -30,7 +30,8 @@ from raftdiff.pipelines.diffusion.label_pipelines import add_prompt_interface, i
 from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.diffusion.sampler import DiffusionSampler
 from raftdiff.pipelines.lora.apply import attach_lora
-from raftdiff.pipelines.lora.files import base_differs, hash_base_weights, list_weight_files
+from raftdiff.pipelines.lora.files import list_weight_files
+from raftdiff.pipelines.lora.hashing import base_differs, hash_base_weights
 from raftdiff.pipelines.lora.lora import inject_frozen_lora, list_adapters
 from raftdiff.pipelines.lora.names import MAGNITUDE
 from raftdiff.pipelines.lora.read import read_lora

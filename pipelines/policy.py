@@ -24,10 +24,11 @@ from raftdiff.runtime.sharding import gather_to_cpu, is_sharded
 
 from .diffusion.families import get_family
 from .lora.adapter import Adapter
-from .lora.files import get_quantized_format, hash_base_weights, hash_lora_weights
+from .lora.hashing import hash_base_weights, hash_lora_weights
 from .lora.kohya import COMFYUI_DTYPE
 from .lora.lora import Lora, check_state
 from .output_encoder import OutputEncoder
+from .quantization import get_quantized_format
 from .sampler import PipelineSampler
 from .verification import Verifier
 

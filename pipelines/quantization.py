@@ -137,3 +137,26 @@ def quantize_on_device(model: ModelConfig, device: str) -> AbstractContextManage
         A context manager to load the model in. It does nothing unless `model.quantization` is `nf4`.
     """
     return torch.cuda.device(device) if model.quantization == "nf4" else nullcontext()
+
+
+def get_base_format(denoiser: torch.nn.Module) -> str:
+    """Return the number format of a model's weights, such as `bfloat16`, or `nf4 of bfloat16` if they are quantized."""
+    quantized_format = get_quantized_format(denoiser)
+    dtype = format_dtype(denoiser.dtype)
+    return f"{quantized_format} of {dtype}" if quantized_format else dtype
+
+
+def get_quantized_format(denoiser: torch.nn.Module) -> str | None:
+    """Return the number format of a model's quantized weights, such as `nf4`, or None if it has none."""
+    for parameter in denoiser.parameters():
+        if hasattr(parameter, "quant_type"):  # 4-bit bitsandbytes, GGUF
+            return str(getattr(parameter.quant_type, "name", parameter.quant_type))
+        if hasattr(parameter, "SCB"):  # 8-bit bitsandbytes
+            return "LLM.int8"
+        if hasattr(parameter, "qdata"):  # torchao
+            return format_dtype(parameter.qdata.dtype)
+    return None
+
+
+def format_dtype(dtype: object) -> str:
+    return str(dtype).removeprefix("torch.")

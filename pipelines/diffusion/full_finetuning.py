@@ -14,7 +14,8 @@ from safetensors.torch import load_file
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.policy import LoraFormat
 from raftdiff.pipelines.lora.adapter import Adapter
-from raftdiff.pipelines.lora.files import get_quantized_format, list_weight_files
+from raftdiff.pipelines.lora.files import list_weight_files
+from raftdiff.pipelines.quantization import get_quantized_format
 from raftdiff.runtime.sharding import distribute, gather_to_cpu, is_sharded, swap_parameters
 from raftdiff.storage.files import write_safetensors
 

@@ -14,8 +14,8 @@ from diffusers.hooks import HookRegistry, ModelHook, apply_group_offloading
 
 from raftdiff.config.schema import ImageSize, ModelConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.pipelines.lora.files import get_quantized_format
 from raftdiff.pipelines.pipeline_utils import get_denoiser, get_offload_device
+from raftdiff.pipelines.quantization import get_quantized_format
 from raftdiff.runtime import _compat
 from raftdiff.runtime.mapped_tensors import has_quantized_weights, map_weights
 from raftdiff.runtime.memory import list_modules, list_text_encoders

@@ -29,8 +29,9 @@ from diffusers.loaders.single_file_utils import (
 
 from raftdiff.core.errors import WeightsError, truncate
 from raftdiff.core.policy import Kwargs
-from raftdiff.pipelines.lora.files import read_header, read_shapes, suppress_lora_warnings
+from raftdiff.pipelines.lora.files import read_header, read_shapes
 from raftdiff.pipelines.lora.names import to_peft_name
+from raftdiff.pipelines.pipeline_utils import suppress_lora_warnings
 
 from .schedule import is_edm
 

@@ -27,7 +27,7 @@ from peft.tuners.lora import LoraLayer
 
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import WeightsError, truncate
-from raftdiff.pipelines.lora.files import hash_lora_weights
+from raftdiff.pipelines.lora.hashing import hash_lora_weights
 from raftdiff.pipelines.lora.names import BIAS, LORA_A, LORA_B, MAGNITUDE, group_by_component, list_layer_names
 from raftdiff.pipelines.lora.read import read_lora
 from raftdiff.pipelines.pipeline_utils import get_denoiser

@@ -16,7 +16,7 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import USER_DATA_PREFIX, Prompt, Sample
 from raftdiff.data.images import CroppedImage, Size, make_aspect_ratio_buckets
 from raftdiff.data.user_data import IndexFilter, InputImageColumns, load_images
-from raftdiff.pipelines.lora.files import hash_model_state
+from raftdiff.pipelines.lora.hashing import hash_model_state
 from raftdiff.pipelines.output_encoder import OutputEncoder
 from raftdiff.runtime.batches import AdaptiveBatcher, group_indices
 from raftdiff.runtime.sharding import is_sharded

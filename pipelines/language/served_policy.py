@@ -19,7 +19,7 @@ import torch
 from raftdiff.config.schema import RunConfig, VllmConfig
 from raftdiff.core.errors import ConfigError, EndpointError
 from raftdiff.core.types import Completion, Prompt, Sample, pad_rows
-from raftdiff.pipelines.lora.files import hash_lora_weights
+from raftdiff.pipelines.lora.hashing import hash_lora_weights
 from raftdiff.pipelines.lora.lora import Lora
 from raftdiff.runtime.endpoint import Endpoint, NotFoundError
 from raftdiff.storage.files import publish_folder, remove

@@ -13,7 +13,7 @@ from diffusers import DiffusionPipeline
 from raftdiff.core.policy import LoraFormat
 from raftdiff.pipelines.quantization import check_quantizers_for_training
 
-from .files import hash_base_weights
+from .hashing import hash_base_weights
 
 
 class Adapter(ABC):

@@ -17,10 +17,11 @@ from transformers.pytorch_utils import Conv1D
 
 from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.pipeline_utils import get_denoiser
+from raftdiff.pipelines.quantization import get_quantized_format
 from raftdiff.runtime import _compat
 from raftdiff.runtime.memory import list_modules
 
-from .files import find_lora_file, get_quantized_format
+from .files import find_lora_file
 from .lokr import KroneckerUpdate, is_lokr, read_lokr
 from .lora import ADAPTER_NAME, inject_frozen_lora, list_adapters, list_lora_layers, remove_adapters
 from .names import BIAS, LORA_A, LORA_B, MAGNITUDE, list_layer_names

@@ -27,24 +27,17 @@ from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.policy import Kwargs, LoraFormat
 from raftdiff.pipelines.diffusion.families import get_family
+from raftdiff.pipelines.pipeline_utils import suppress_lora_warnings
+from raftdiff.pipelines.quantization import get_base_format, get_quantized_format
 from raftdiff.runtime import _compat
 from raftdiff.runtime.patching import patch_attribute
 from raftdiff.runtime.sharding import is_sharded, swap_parameters
 from raftdiff.storage.files import write_safetensors
 
 from .adapter import Adapter
-from .files import (
-    METADATA_PREFIX,
-    SHARED_PREFIXES,
-    cast_state,
-    get_base_format,
-    get_quantized_format,
-    hash_lora_weights,
-    list_weight_files,
-    read_header,
-    suppress_lora_warnings,
-)
+from .files import METADATA_PREFIX, SHARED_PREFIXES, cast_state, list_weight_files, read_header
 from .gradients import check_lora_gradients
+from .hashing import hash_lora_weights
 from .kohya import save_kohya
 from .merged_forward import merge_in_forward
 from .names import (

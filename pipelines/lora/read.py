@@ -22,8 +22,10 @@ from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError, WeightsError, truncate
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.policy import Kwargs
+from raftdiff.pipelines.pipeline_utils import suppress_lora_warnings
 
-from .files import base_differs, find_lora_file, read_header, read_shapes, suppress_lora_warnings
+from .files import find_lora_file, read_header, read_shapes
+from .hashing import base_differs
 from .kohya import COMFYUI_DORA_KEY, restore_magnitudes
 from .names import (
     ADAPTER_PATTERN,

@@ -230,8 +230,8 @@ def _check_quantization(config: RunConfig, pipeline: object, *, sharded: bool) -
             f"{type(pipeline).__name__} with a quantization_config, and remove the setting"
         )
     if sharded:
-        from raftdiff.pipelines.lora.files import get_quantized_format
         from raftdiff.pipelines.pipeline_utils import get_denoiser
+        from raftdiff.pipelines.quantization import get_quantized_format
 
         denoiser = get_denoiser(pipeline)
         is_quantized = quantization or (denoiser is not None and get_quantized_format(denoiser))

@@ -58,15 +58,15 @@ def find_model_mismatch(config: RunConfig, pipeline: Any) -> str | None:
 
 
 def _has_trained_quantization(config: RunConfig, pipeline: Any) -> bool:
-    from raftdiff.pipelines.lora.files import get_quantized_format
     from raftdiff.pipelines.pipeline_utils import get_denoiser
+    from raftdiff.pipelines.quantization import get_quantized_format
 
     return not config.model.quantization or get_quantized_format(get_denoiser(pipeline)) is not None
 
 
 def _compute_fingerprints(config: RunConfig, pipeline: Any) -> tuple[str | None, dict[str, str]]:
     """Hash the denoiser and the other components, but no weights that are in another format than in training."""
-    from raftdiff.pipelines.lora.files import hash_base_weights
+    from raftdiff.pipelines.lora.hashing import hash_base_weights
     from raftdiff.pipelines.pipeline_utils import get_denoiser
     from raftdiff.pipelines.policy import hash_components
 

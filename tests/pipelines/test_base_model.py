@@ -27,7 +27,7 @@ from raftdiff.pipelines.diffusion.loading import (
 from raftdiff.pipelines.diffusion.prompts.encodings import hash_encoders
 from raftdiff.pipelines.diffusion.single_file import infer_config_repo
 from raftdiff.pipelines.lora.apply import load_lora
-from raftdiff.pipelines.lora.files import get_quantized_format
+from raftdiff.pipelines.quantization import get_quantized_format
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.workflows.export import export_merged
 from support import tiny_models

@@ -26,8 +26,13 @@ from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.language.model import LanguageModel, load_language_model
 from raftdiff.pipelines.language.policy import LanguagePolicy
 from raftdiff.pipelines.lora.apply import load_lora
-from raftdiff.pipelines.lora.files import base_differs, get_quantized_format, hash_base_weights
-from raftdiff.pipelines.quantization import build_pipeline_quantization, build_quantization_config, check_quantization
+from raftdiff.pipelines.lora.hashing import base_differs, hash_base_weights
+from raftdiff.pipelines.quantization import (
+    build_pipeline_quantization,
+    build_quantization_config,
+    check_quantization,
+    get_quantized_format,
+)
 from raftdiff.planning.tracing import count_quantized_weights
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.workflows.export import export_merged

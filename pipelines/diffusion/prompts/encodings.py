@@ -17,7 +17,7 @@ from accelerate.utils import recursively_apply
 from diffusers import DiffusionPipeline
 
 from raftdiff.core.errors import StorageError
-from raftdiff.pipelines.lora.files import hash_model_state
+from raftdiff.pipelines.lora.hashing import hash_model_state
 from raftdiff.runtime.memory import to_device
 from raftdiff.storage.files import CHECKSUM_PLACEHOLDER, add_checksum, read_verified, write_file
 

@@ -351,8 +351,8 @@ def measure(case: str, algorithm: str, seed: int, version: str, args: Namespace)
     if "nf4" not in case:
         return result
     unquantized = evaluate_lora(result.folder, model=FLOW_DIR)
-    base_report = replace(result.reports[0], evaluations=tuple(unquantized.base))
-    return replace(result, reports=(base_report, *result.reports[1:]), aligned=tuple(unquantized.aligned))
+    held_out = replace(result.final["held-out"], base=tuple(unquantized.base), aligned=tuple(unquantized.aligned))
+    return replace(result, final={"held-out": held_out}, verdict=unquantized.verdict)
 
 
 def get_gain_metric(case: str) -> str:

@@ -48,7 +48,7 @@ from .devices import (
     resolve_device,
     resolve_dtypes,
 )
-from .prompts import build_prompts
+from .prompts import build_other_prompts, build_prompts
 from .resolve import resolve, resolve_data, resolve_held_out_examples, resolve_regularization_data, trains_on_references
 from .rewards import as_reward, build_reward
 from .triggers import describe_triggers, read_lora_header, resolve_triggers
@@ -118,6 +118,7 @@ def build(
     )
     config = resolve_triggers(config, algorithm)
     prompts, held_out = build_prompts(config, pipeline, trains=trains, trains_on_prompts=algorithm.trains_on != "data")
+    other_prompts = build_other_prompts(config, held_out, pipeline)
     coverage = check_reward_coverage(config, algorithm, prompts, held_out, reward_objects, allow_code=allow_code)
     device = resolve_device(config, accelerator, None if sharded else pipeline)
     config = resolve_dtypes(config, device, pipeline=pipeline, reward_objects=reward_objects, allow_code=allow_code)
@@ -138,7 +139,7 @@ def build(
             f"the {regularization.num_examples:,} examples in {regularization_data.path} are regularization images: "
             "they get no trigger, and are half of each epoch"
         )
-    before_loading(config, algorithm, InputCounts(len(prompts), len(held_out), num_examples))
+    before_loading(config, algorithm, InputCounts(len(prompts), len(held_out), num_examples, len(other_prompts)))
     _log_inputs(config, algorithm, prompts, held_out, user_data, display)
     for line in coverage:
         display.log(line)
@@ -167,7 +168,7 @@ def build(
     policy.check_run(algorithm, teacher)
     if teacher is None:
         _warn_if_imitating_guidance(algorithm, policy.sampler.guidance_scale)
-    policy.sampler.check_prompts([*prompts, *held_out])
+    policy.sampler.check_prompts([*prompts, *held_out, *other_prompts])
     if sharded:
         _shard_samplers([policy, teacher], accelerator)
     policy.sampler.open_prompt_cache(
@@ -205,6 +206,7 @@ def build(
         features=scorers.features,
         prompts=prompts,
         held_out=held_out,
+        other_prompts=other_prompts,
         initial_tags=parse_tag_counts(read_lora_header(config.adapter.init_from)) if config.adapter.init_from else None,
         data=data,
         held_out_data=held_out_data,

@@ -36,6 +36,8 @@ class InputCounts(NamedTuple):
     """Number of evaluation prompts."""
     data: int
     """Number of examples in `data.path`."""
+    other_prompts: int = 0
+    """Number of prompts of other kinds."""
 
 
 def check_rewards(
@@ -142,6 +144,7 @@ def check_run(
             "the password in the environment (docs/troubleshooting.md#passwords)"
         )
     _check_references(config, reward_objects or {})
+    _check_accepted_losses(config)
     algorithm = create_algorithm(config, allow_code=allow_code)
     _check_algorithm(config, algorithm)
     _check_example_data(config, algorithm)
@@ -166,6 +169,13 @@ def check_run(
     if sharded and uses_reward_gradients:
         raise ConfigError(f"algorithm {name} needs the whole model in each process: launch it without FSDP")
     return algorithm
+
+
+def _check_accepted_losses(config: RunConfig) -> None:
+    names = [reward.reported_name for reward in (*config.rewards, *config.evaluation.held_out_rewards)]
+    for name in config.evaluation.accepted_losses:
+        if name not in names:
+            raise ConfigError(f"evaluation.accepted_losses: {name!r} is no reward; choose from {', '.join(names)}")
 
 
 def _check_references(config: RunConfig, reward_objects: Mapping[str, Reward]) -> None:

@@ -6,7 +6,7 @@ import heapq
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, truncate
@@ -14,6 +14,7 @@ from raftdiff.core.types import Prompt
 from raftdiff.data.input_images import check_mask
 from raftdiff.data.prompts import PromptSource, load_prompts
 from raftdiff.data.triggers import add_trigger
+from raftdiff.functional.seeds import take_evenly
 
 logger = logging.getLogger(__name__)
 
@@ -38,13 +39,15 @@ NUM_CHECKED_MASKS = 100  # read before the model loads; a wrong column shows in 
 HELD_OUT_FRACTION = 0.2
 MIN_HELD_OUT = 8  # confidence intervals over fewer prompts are too wide to be useful
 MAX_HELD_OUT = 48  # as many as the presets evaluate on
+MAX_OTHER_PROMPTS = 24
+GENERAL_PROMPTS = {"image": "packaged:held-out", "text": "packaged:general-text"}
 
 
 class PipelineSignature(NamedTuple):
     """The inputs that a pipeline class takes."""
 
     name: str
-    is_unconditional: bool
+    conditioning: Literal["text", "class", "none"]
     image_arguments: list[str]
     required_images: list[str]
 
@@ -54,18 +57,19 @@ InspectFn = Callable[[ModelConfig, object], PipelineSignature | None]
 
 def inspect_pipeline(model: ModelConfig, pipeline: object) -> PipelineSignature | None:
     """Return the signature of a loaded `pipeline`, or else of `model.path`, or None if that cannot be read."""
-    from raftdiff.pipelines.diffusion.label_pipelines import is_unconditional
+    from raftdiff.pipelines.diffusion.families import get_family
     from raftdiff.pipelines.diffusion.loading import get_pipeline_class
     from raftdiff.pipelines.diffusion.prompts.arguments import list_image_arguments, list_required_images
 
     pipeline_class = type(pipeline) if pipeline is not None else get_pipeline_class(model)
     if pipeline_class is None:
         return None
-    if is_unconditional(pipeline_class):
-        return PipelineSignature(pipeline_class.__name__, is_unconditional=True, image_arguments=[], required_images=[])
+    conditioning = get_family(pipeline_class).conditioning
+    if conditioning == "none":
+        return PipelineSignature(pipeline_class.__name__, conditioning, image_arguments=[], required_images=[])
     return PipelineSignature(
         pipeline_class.__name__,
-        is_unconditional=False,
+        conditioning,
         image_arguments=list_image_arguments(pipeline_class),
         required_images=list_required_images(pipeline or pipeline_class),
     )
@@ -117,6 +121,32 @@ def build_prompts(
     if not prompts:
         raise ConfigError("every training prompt is also held out: change prompts.source or evaluation.prompts")
     return prompts, held_out
+
+
+def build_other_prompts(
+    config: RunConfig, held_out: Sequence[Prompt], pipeline: object = None, *, inspect: InspectFn = inspect_pipeline
+) -> list[Prompt]:
+    """Load `evaluation.other_prompts`, or choose general prompts of other kinds than `held_out`. None has a trigger."""
+    from raftdiff.shapes.captions import parse_caption, try_parse
+    from raftdiff.shapes.prompts import list_other_kinds
+
+    model = config.model
+    source = config.evaluation.other_prompts
+    if source is not None:
+        return load_model_prompts(source, model, pipeline, inspect=inspect) if source else []
+    if (config.evaluation.prompts or config.prompts.source) in ("packaged:train", *GENERAL_PROMPTS.values()):
+        return []
+    if any(prompt.input_images for prompt in held_out):
+        return []
+    if model.modality == "image" and (signature := inspect(model, pipeline)) and signature.conditioning != "text":
+        return []
+
+    count = min(max(len(held_out), MIN_HELD_OUT), MAX_OTHER_PROMPTS)
+    # A copy of the toy model has any path, but understands only the grammar of its captions.
+    has_toy_captions = model.modality == "image" and all(try_parse(parse_caption, prompt.text) for prompt in held_out)
+    if has_toy_captions or (model.path == "shapes" and pipeline is None):
+        return list_other_kinds(held_out, model.modality, count)
+    return take_evenly(load_prompts(GENERAL_PROMPTS[model.modality]), count)
 
 
 def add_triggers(prompts: Sequence[Prompt], triggers: Sequence[str]) -> list[Prompt]:
@@ -171,7 +201,7 @@ def load_model_prompts(
     if signature is None:  # loading the model reports the reason
         return [Prompt(text="")] if source in EMPTY_SOURCES else load_prompts(source, require_variety=require_variety)
     pipeline_name = signature.name
-    if signature.is_unconditional:
+    if signature.conditioning == "none":
         return _load_unconditional_prompt(source, pipeline_name)
     image_arguments = signature.image_arguments
     prompts = load_prompts(source, image_arguments=image_arguments, require_variety=require_variety)

@@ -198,8 +198,5 @@ def evaluate(args: Namespace, console: Console) -> None:
     console.print(build_results_table(result.base, result.aligned, config.trained_rewards, config.penalties))
     if result.overlap_warning:
         console.print(result.overlap_warning)
-    if args.prompts is None:
-        console.print(
-            "The exported round was chosen on these prompts, and the intervals do not account for that. Use --prompts "
-            "to evaluate on others."
-        )
+    console.print(result.verdict.summary)
+    console.print(result.verdict.message)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 from pydantic import Field
 
@@ -15,6 +15,10 @@ from .yaml_io import read_yaml
 
 FolderName = Annotated[str, Field(pattern=r"^\w[\w.-]*$")]
 MAX_ROUNDS = 10_000  # if a method does not set `rounds`; the budget ends it earlier
+# A comparison reads the last round of each run, so nothing is chosen that a final evaluation would have to confirm.
+LAST_ROUND_EVALUATION: dict[str, Any] = {
+    "evaluation": {"num_interim_prompts": None, "max_final_seeds": 0, "other_prompts": []}
+}
 
 
 class _MethodOptions(BaseConfig):
@@ -69,7 +73,7 @@ class CompareConfig(BaseConfig):
             options = validate_settings(_MethodOptions, {"seeds": overrides.pop("seeds", None)}, where=where)
             for seed in self.seeds[: options.seeds]:
                 fixed = {"name": f"{method}-{seed}", "output": str(self.folder), "budget": self.budget, "seed": seed}
-                values = merge_settings(defaults, self.base, overrides, fixed)
+                values = merge_settings(defaults, LAST_ROUND_EVALUATION, self.base, overrides, fixed)
                 configs.append((method, parse_config(values, where=where)))
         return configs
 

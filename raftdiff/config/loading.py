@@ -428,6 +428,8 @@ IMMUTABLE_SETTINGS = (
     "sampling.stop",
     "evaluation.prompts",
     "evaluation.seeds_per_prompt",
+    "evaluation.num_interim_prompts",
+    "evaluation.accepted_losses",
     "evaluation.held_out_rewards",
     "evaluation.lpips",
     "evaluation.guidance_scales",

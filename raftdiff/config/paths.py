@@ -29,6 +29,7 @@ PATH_SETTINGS = (
     "algorithm.teacher",
     "sampling.vllm.adapter_folder",
     "evaluation.prompts",
+    "evaluation.other_prompts",
     "evaluation.lpips",
     "data.path",
     "remote_uri",

@@ -569,6 +569,18 @@ class EvaluationConfig(BaseConfig):
     for a reward that keeps state between calls."""
     seeds_per_prompt: PositiveInt = 2
     """Samples for each held-out prompt. All models are evaluated on the same seeds."""
+    num_interim_prompts: PositiveInt | None = None
+    """Number of held-out prompts for the evaluations during training, which only steer the run; all if absent. The
+    final evaluation takes all."""
+    max_final_seeds: Annotated[int, Field(ge=0)] | None = None
+    """The final evaluation starts with `seeds_per_prompt` fresh seeds, and takes more while the gain is not clear, up
+    to this many for each prompt (docs/troubleshooting.md#the-final-evaluation). If absent, 3.5 times as many. With 0,
+    the verdict rests on the evaluations during training."""
+    other_prompts: str | list[str] | None = None
+    """Prompts of other kinds, on which the exported round is checked for losses and broken samples. If absent, up to 24
+    general ones, unless the held-out prompts are packaged ones or have input images. `[]` for none."""
+    accepted_losses: OneOrMany[str] = []
+    """Names of rewards that may fall. The verdict names their loss, but does not call the model over-optimized."""
     held_out_rewards: RewardConfigList = []
     """Rewards that are measured but never trained on. If one falls while the trained reward rises, the reward is being
     hacked. Statistics such as `jpeg` are only shown (docs/troubleshooting.md#reward-hacking)."""
@@ -588,8 +600,7 @@ class EvaluationConfig(BaseConfig):
     images."""
     early_stopping: bool = True
     """Stop a run that makes the model worse, or whose reward gives no signal. After harm, a run first goes back to its
-    best round and takes smaller steps (docs/recipe.md#when-a-run-does-harm). Reward hacking does not stop a run: it
-    warns, and exports an earlier round (docs/troubleshooting.md#reward-hacking)."""
+    best round and takes smaller steps (docs/recipe.md#when-a-run-does-harm)."""
 
 
 class DataConfig(ShorthandConfig):
@@ -840,6 +851,8 @@ def _find_evaluation_conflicts(config: RunConfig) -> Iterator[str]:
     evaluation = config.evaluation
     if len(set(evaluation.guidance_scales)) < len(evaluation.guidance_scales):
         yield "evaluation.guidance_scales: a scale is listed twice; remove one"
+    if 0 < (evaluation.max_final_seeds or 0) < evaluation.seeds_per_prompt:
+        yield "evaluation.max_final_seeds: set it to at least evaluation.seeds_per_prompt, or to 0"
     if config.prompts.writer and not evaluation.prompts:
         yield "prompts.writer: the training prompts change in every round; set evaluation.prompts to evaluate on"
 

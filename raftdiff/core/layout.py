@@ -136,9 +136,9 @@ class RunPaths:
         return self.folder / "evaluation"
 
     @property
-    def full_size(self) -> Path:
-        """The evaluation at `evaluation.full_size`, which is laid out as a run folder."""
-        return self.folder / "full-size"
+    def final(self) -> Path:
+        """The samples of the final evaluation. Each part has a subfolder that is laid out as a run folder."""
+        return self.folder / "final"
 
     @property
     def nearest_examples(self) -> Path:
@@ -198,7 +198,7 @@ class RunPaths:
     @property
     def folders(self) -> list[Path]:
         """The folders."""
-        samples = [self.samples, self.scores, self.selections, self.input_images, self.evaluation, self.full_size]
+        samples = [self.samples, self.scores, self.selections, self.input_images, self.evaluation, self.final]
         models = [self.lora, self.initial_lora, self.reward, self.rounds, self.checkpoints, self.scheduler]
         records = [self.tensorboard, self.prompts, self.nearest_examples]
         return [*samples, *models, *records]

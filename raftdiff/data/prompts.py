@@ -122,12 +122,12 @@ def load_packaged_prompts(name: str) -> list[Prompt]:
     """Load the prompts that ship with the presets.
 
     Args:
-        name: "train" or "held-out".
+        name: "train" or "held-out" for images, or "general-text" for language models.
 
     Raises:
-        ConfigError: the name is neither of these.
+        ConfigError: the name is none of these.
     """
-    check_choice("packaged", name, Literal["train", "held-out"])
+    check_choice("packaged", name, Literal["train", "held-out", "general-text"])
     text = (PRESETS_DIR / f"{name}.txt").read_text(encoding="utf-8")
     return [Prompt(text=line) for line in text.splitlines()]
 

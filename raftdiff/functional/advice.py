@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 
 import numpy as np
@@ -68,6 +69,12 @@ def _find_drift_below_target(config: RunConfig, reports: Sequence[RoundReport]) 
     drifts = [report.training["drift"] for report in reports if report.training.get("drift", 0.0) > 0]
     largest = max(drifts, default=target)
     return largest if largest < MIN_REACHED_DRIFT * target else None
+
+
+def suggest_accepting_losses(config: RunConfig, names: Sequence[str]) -> dict[str, object]:
+    """Return the settings with which these rewards may fall."""
+    accepted = list(dict.fromkeys([*config.evaluation.accepted_losses, *names]))
+    return {"evaluation.accepted_losses": json.dumps(accepted, ensure_ascii=False)}
 
 
 def suggest_longer_texts(config: RunConfig) -> dict[str, object]:

@@ -39,7 +39,6 @@ BASE_DISTANCE = "base_distance"  # from the base model's sample for the same pro
 SEED_DISTANCE = "seed_distance"  # between two samples of a prompt
 PROMPT_DISTANCE = "prompt_distance"  # between samples of different prompts, or of the only one
 BLANK = "blank"  # images: the number that are `is_blank`
-VELOCITY_NORM = "velocity_norm"  # images: the mean `Sample.prediction_norm`. Runs up to 0.4.0 lack it
 DUPLICATES = "duplicates"  # texts: see `compute_duplicate_fraction`
 REPETITION = "repetition"  # texts: see `compute_repetition`
 ENTROPY = "entropy"  # texts: the mean of -log p over the sampled tokens, in nats, under the model that sampled them
@@ -110,13 +109,9 @@ def summarize_evaluation(
 
     assert all(len(value_N) == len(samples) for value_N in values.values())
     failed_N = torch.tensor([sample.invalid_reason is not None for sample in samples])
-    inapplicable = dict(inapplicable or {})
+    inapplicable = inapplicable or {}
     for name, value_N in values.items():
         failed_N |= value_N.isnan() & ~inapplicable[name] if name in inapplicable else value_N.isnan()
-    if base is not None:
-        # Up to 0.4.0, they got the worst score. A run that began so must continue so, or it would gain from the change.
-        for name in inapplicable.keys() & base.per_sample.keys():
-            inapplicable[name] = inapplicable[name] & torch.tensor(base.per_sample[name]).isnan()
     scores = compute_evaluation_scores(
         values, weights or {}, combine, judges=judges, base=base, inapplicable=inapplicable
     )
@@ -176,8 +171,6 @@ def compute_statistics(
         statistics[BASE_DISTANCE] = float(np.mean(list(map(signature_distance, signatures, base_signatures))))
     if thumbnails := [signature for signature in signatures if isinstance(signature, np.ndarray)]:
         statistics[BLANK] = sum(is_blank(thumbnail) for thumbnail in thumbnails)
-    if norms := [norm for index in valid if (norm := samples[index].prediction_norm)]:
-        statistics[VELOCITY_NORM] = float(np.mean(norms))
     texts = [samples[index].text or "" for index in valid]
     if any(texts):
         statistics[DUPLICATES] = compute_duplicate_fraction(texts, prompt_ids)

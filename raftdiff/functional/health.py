@@ -18,7 +18,6 @@ from .evaluation import (
     REPETITION,
     SEED_DISTANCE,
     TRUNCATED,
-    VELOCITY_NORM,
     count_samples,
     get_mean,
 )
@@ -81,10 +80,7 @@ def _count_answers(evaluation: Evaluation) -> float:
 
 
 def compute_norm_ratio(evaluation: Evaluation, base: Evaluation) -> float:
-    """Return the prediction norm over the base model's. NaN for texts, and if they are not comparable."""
-    if VELOCITY_NORM in evaluation.statistics:
-        return _divide(evaluation.statistics[VELOCITY_NORM], base.statistics.get(VELOCITY_NORM, math.nan))
-    # Up to 0.4.0, it was the norm of the model's output, which need not be a velocity.
+    """Return the prediction norm over the base model's. NaN for texts."""
     return _divide(get_mean(evaluation, PREDICTION_NORM), get_mean(base, PREDICTION_NORM))
 
 

@@ -12,12 +12,26 @@ import numpy as np
 from raftdiff.config.recipes import DEFAULTS
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError
-from raftdiff.core.types import Evaluation, Interval, RoundReport
+from raftdiff.core.types import Evaluation, Interval, PairedEvaluation, RoundReport
 
-from .evaluation import HELD_OUT_PAIRS, get_mean
+from .evaluation import HELD_OUT_PAIRS, count_samples, get_mean
 from .intervals import bonferroni_level, difference_interval, gain_interval
+from .objectives import compute_scale
+
+SMALL_EFFECT = 0.2  # in stds. The least change that matters
+PAIR_STD = 0.5  # of the outcome of a held-out pair under the base model
 
 Trend = Literal["rises", "stalls", "falls"]
+
+
+def list_ancestors(reports: Sequence[RoundReport]) -> list[RoundReport]:
+    """Return the reports without those of the rounds that a later one has undone by going back."""
+    ancestors: list[RoundReport] = []
+    for report in reports:
+        while ancestors and ancestors[-1].round >= report.round - report.phase.undone_rounds:
+            ancestors.pop()
+        ancestors.append(report)
+    return ancestors
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,26 +41,35 @@ class History:
     config: RunConfig
     evaluations: dict[int, Evaluation]
     """By round, in order. Round 0 is the base model."""
+    seeds_per_prompt: int
+    num_candidates: int = 1
+    """The number of rounds that were evaluated on these samples, if `evaluations` has only the best of them."""
     reports: Sequence[RoundReport] = ()
     """The reports that they come from, which also say how the rounds were trained."""
 
     @classmethod
-    def from_reports(
-        cls, config: RunConfig, reports: Sequence[RoundReport], guidance_scale: float | None = None
-    ) -> History:
-        """Collect the evaluations of a run, by default at its first scale. At least the base model must have one."""
-        evaluations: dict[int, Evaluation] = {}
-        for report in reports:
-            for evaluation in report.evaluations:
-                if guidance_scale in (None, evaluation.guidance_scale):
-                    evaluations.setdefault(report.round, evaluation)
-        return cls(config=config, evaluations=evaluations, reports=reports)
+    def from_reports(cls, config: RunConfig, reports: Sequence[RoundReport]) -> History:
+        """Collect the interim evaluations of a run at its first scale. At least the base model must have one."""
+        evaluations = {report.round: report.evaluations[0] for report in reports if report.evaluations}
+        seeds_per_prompt = config.evaluation.seeds_per_prompt
+        return cls(config=config, evaluations=evaluations, seeds_per_prompt=seeds_per_prompt, reports=reports)
+
+    @classmethod
+    def from_pair(cls, config: RunConfig, pair: PairedEvaluation, scale_index: int = 0) -> History:
+        """Return a history of only the base model and one round."""
+        return cls(
+            config=config,
+            evaluations={0: pair.base[scale_index], pair.round: pair.aligned[scale_index]},
+            seeds_per_prompt=pair.seeds_per_prompt,
+            num_candidates=pair.num_candidates,
+        )
 
     def until(self, round: int) -> History:
-        """Return the history as it was after a round."""
-        evaluations = {key: value for key, value in self.evaluations.items() if key <= round}
-        reports = [report for report in self.reports if report.round <= round]
-        return replace(self, evaluations=evaluations, reports=reports)
+        """Return the history that has led to the model of a round, without later rounds and undone ones."""
+        ancestors = list_ancestors([report for report in self.reports if report.round <= round])
+        excluded = {report.round for report in self.reports} - {report.round for report in ancestors}
+        evaluations = {key: value for key, value in self.evaluations.items() if key not in excluded}
+        return replace(self, evaluations=evaluations, reports=ancestors)
 
     @property
     def base(self) -> Evaluation:
@@ -57,6 +80,18 @@ class History:
     def rounds(self) -> list[int]:
         """The evaluated rounds, without the base model."""
         return list(self.evaluations)[1:]
+
+    @property
+    def num_prompts(self) -> int:
+        """The number of prompts in each evaluation."""
+        return count_samples(self.base) // self.seeds_per_prompt
+
+    @property
+    def useful_gain(self) -> float:
+        """The least gain that matters, in the unit of the objective."""
+        if self.objective == HELD_OUT_PAIRS:
+            return SMALL_EFFECT * PAIR_STD
+        return SMALL_EFFECT * compute_scale(self.base.per_sample["reward"]).deviation
 
     @property
     def objective(self) -> str | None:
@@ -97,7 +132,7 @@ class History:
         """
         after = self.evaluations[round]
         before = self.evaluations[reference]
-        level = bonferroni_level(len(self.rounds) * num_metrics)
+        level = bonferroni_level(max(len(self.rounds), self.num_candidates) * num_metrics)
         if name and name in after.per_sample and name in before.per_sample:
             if len(after.per_sample[name]) != len(before.per_sample[name]):
                 raise DataError(
@@ -105,14 +140,14 @@ class History:
                     f"`raftdiff resume {self.config.folder}` restores it from the newest checkpoint"
                 )
             gain_N = np.subtract(after.per_sample[name], before.per_sample[name])
-            return gain_interval(gain_N, self._label_prompts(len(gain_N)), level=level)
+            return gain_interval(gain_N, self.label_prompts(len(gain_N)), level=level)
         if name and name in after.metrics and name in before.metrics:
             return difference_interval(after.metrics[name], before.metrics[name], level=level)
         return Interval(mean=math.nan, low=math.nan, high=math.nan, count=0)
 
-    def _label_prompts(self, num_samples: int) -> list[str]:
+    def label_prompts(self, num_samples: int) -> list[str]:
         """Return a prompt label for each sample of an evaluation, which is ordered by prompt, then seed."""
-        seeds_per_prompt = self.config.evaluation.seeds_per_prompt
+        seeds_per_prompt = self.seeds_per_prompt
         if num_samples % seeds_per_prompt:
             raise DataError(
                 f"the rounds were evaluated on {num_samples} samples, which is not a multiple of {seeds_per_prompt}; "
@@ -120,11 +155,22 @@ class History:
             )
         return [str(index // seeds_per_prompt) for index in range(num_samples)]
 
-    def compute_effect_size(self, name: str, round: int) -> float:
-        """Return the absolute change of a reward from the base model, in the larger of the two models' stds."""
-        sides = [np.array(self.evaluations[key].per_sample[name]) for key in (0, round)]
+    def list_changed_rewards(self, round: int) -> tuple[list[str], list[str]]:
+        """Return the names of the rewards that are significantly better than the base model's, and of worse ones."""
+        risen: list[str] = []
+        fallen: list[str] = []
+        for name in self.rewards:
+            gain = self.compare(name, round)
+            if gain.excludes_zero:
+                is_better = (gain.mean < 0) if name in self.config.penalties else (gain.mean > 0)
+                (risen if is_better else fallen).append(name)
+        return risen, fallen
+
+    def compute_effect_size(self, name: str, round: int, reference: int = 0) -> float:
+        """Return the absolute change of a reward from another round, in the larger of the two models' stds."""
+        sides = [np.array(self.evaluations[key].per_sample[name]) for key in (reference, round)]
         std = max(float(np.nanstd(value_N)) for value_N in sides)
-        return abs(self.get_mean(name, round) - self.get_mean(name, 0)) / std if std else math.inf
+        return abs(self.get_mean(name, round) - self.get_mean(name, reference)) / std if std else math.inf
 
     def compute_trend(self, name: str, patience: int) -> Trend:
         """Classify the trend of a metric, after at least one round. Changes within its interval do not count.

@@ -69,6 +69,12 @@ def iter_round_prompts(
         turns_to_skip |= dict.fromkeys(tied, NUM_SKIPPED_TURNS)
 
 
+def take_evenly(prompts: Sequence[Prompt], count: int | None) -> list[Prompt]:
+    """Return at most `count` evenly spaced prompts, or all for None. The first ones of a file often share a topic."""
+    count = min(count or len(prompts), len(prompts))
+    return [prompts[index * len(prompts) // count] for index in range(count)]
+
+
 def derive_sample_seed(run_seed: int, round: int, prompt_id: str, k: int) -> int:
     """Derive the seed of a sample, so that each sample has its own noise for any number of processes.
 

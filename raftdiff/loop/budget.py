@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from fractions import Fraction
 from typing import NamedTuple
 
-from raftdiff.config.schema import ImageSize, RunConfig, TrainingConfig
+from raftdiff.config.schema import RunConfig, TrainingConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import RoundReport
 
@@ -17,6 +17,7 @@ MIN_ROUND_STEPS = 16  # fewer and larger steps reach the same drift, but gain le
 MIN_STEPS_ON_IMAGE_PAIRS = 4  # their rounds are small, and each batch should still fill several GPUs
 SAMPLES_PER_BLOCK = 256  # see `count_block_rounds`
 MIN_EMPTY_ROUNDS = 2  # in a row that select nothing, before the run stops
+MAX_OTHER_PROMPT_SEEDS = 2
 HELD_OUT_LOSS = "held_out_loss"  # among the training metrics of a round, if supervised training holds out examples
 
 
@@ -114,20 +115,14 @@ def compute_round_size(config: TrainingConfig, num_examples: int, min_steps: int
     return RoundSize(math.ceil(num_rows / batch_size), num_rows, batch_size)
 
 
-def configure_full_size(config: RunConfig) -> RunConfig:
-    """Return the settings of the final evaluation at `evaluation.full_size`, which has a folder inside the run's."""
-    size = config.evaluation.full_size
-    assert size is not None
-    batch_size = int(config.sampling.batch_size / count_full_size_ratio(config))  # as many pixels as in training
-    sampling = {"sizes": [ImageSize(height=size.height, width=size.width)], "batch_size": max(1, batch_size)}
-    evaluation = {"seeds_per_prompt": 1, "guidance_scales": config.evaluation.guidance_scales[:1]}
-    changes = {
-        "output": str(config.folder),
-        "name": config.paths.full_size.name,
-        "sampling": config.sampling.model_copy(update=sampling),
-        "evaluation": config.evaluation.model_copy(update=evaluation),
-    }
-    return config.model_copy(update=changes)
+def count_other_prompt_seeds(config: RunConfig) -> int:
+    """Count the samples for each of `evaluation.other_prompts`."""
+    return min(config.evaluation.seeds_per_prompt, MAX_OTHER_PROMPT_SEEDS)
+
+
+def count_look_samples(config: RunConfig, num_prompts: int, num_seeds: int) -> int:
+    """Count the samples that both models generate for some seeds of the final evaluation, at all guidance scales."""
+    return 2 * num_prompts * num_seeds * max(1, len(config.evaluation.guidance_scales))
 
 
 def count_full_size_ratio(config: RunConfig) -> float:

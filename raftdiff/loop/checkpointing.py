@@ -9,8 +9,8 @@ import torch
 
 from raftdiff.config.loading import dump_saved_config
 from raftdiff.core.types import RoundReport
+from raftdiff.functional.faults import choose_export_round, choose_rollback_round
 from raftdiff.functional.history import History
-from raftdiff.functional.verdict import compute_run_verdict, list_best_rounds
 from raftdiff.reporting.model_card import PATH_PLACEHOLDER
 from raftdiff.runtime.sharding import should_shard
 from raftdiff.storage.checkpoints import Checkpoint
@@ -70,9 +70,9 @@ def restore_trainer(session: Session, checkpoint: Checkpoint) -> None:
 def _list_needed_rounds(run: Run, reports: Sequence[RoundReport]) -> list[int]:
     """Return the round that would be exported now, and the one that going back would return to."""
     history = History.from_reports(run.config, reports)
-    rounds = [compute_run_verdict(run.config, reports).round]
+    rounds = [choose_export_round(history)]
     if run.config.evaluation.early_stopping:
-        rounds.append(list_best_rounds(history)[-1])
+        rounds.append(choose_rollback_round(history))
     return rounds
 
 

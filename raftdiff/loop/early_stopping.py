@@ -1,4 +1,4 @@
-"""Notice that a run does harm or finds nothing, and go back or stop (docs/recipe.md#when-a-run-does-harm).
+"""Decide whether a run continues, goes back or stops (docs/recipe.md#when-a-run-does-harm).
 
 Every decision is a function of the reports, so all processes and a resumed run take the same.
 """
@@ -6,16 +6,19 @@ Every decision is a function of the reports, so all processes and a resumed run 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from statistics import fmean
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Phase, RoundReport
-from raftdiff.functional.evaluation import HELD_OUT_PAIRS, count_samples
-from raftdiff.functional.history import History
+from raftdiff.functional.evaluation import HELD_OUT_PAIRS
+from raftdiff.functional.faults import choose_rollback_round, find_fault, find_large_loss
+from raftdiff.functional.history import History, list_ancestors
 from raftdiff.functional.objectives import compute_scale
-from raftdiff.functional.verdict import find_fault, list_best_rounds, may_gain
+from raftdiff.functional.sequential_test import count_observations
+from raftdiff.functional.verdict import advise_on_trade
 from raftdiff.runtime.cost_tracker import count_training_passes
 from raftdiff.storage.checkpoints import CheckpointManager
 
@@ -27,111 +30,94 @@ from .step_size import SETBACK_FACTOR
 MAX_SETBACKS = 2  # times that a run goes back, before it stops
 MIN_COUNT_TO_ACT = 12  # evaluation prompts; fewer are too little evidence to give up training for
 NO_SIGNAL_PATIENCE = 3  # evaluations
+NO_SIGNAL = "the reward gives no signal: its held-out evaluations exclude a useful gain in the remaining rounds"
 
 
-class Harm(NamedTuple):
-    """What a round did wrong."""
+class Decision(NamedTuple):
+    """What a run does after a round."""
 
-    reason: str
+    action: Literal["continue", "go back", "stop"]
+    reason: str = ""
     """A clause for the user."""
-    best_round: int
+    advice: str = ""
+    """A sentence on how to overrule the decision, if a setting does that."""
+    round: int = 0
     """The round to go back to; 0 is the base model."""
 
 
-def get_early_stop_reason(run: Run, reports: Sequence[RoundReport]) -> str | None:
-    """Return why the run stops after the last of these reports, or None if it continues."""
-    if reason := get_stop_reason(run.config, reports, count_training_passes(reports)):
-        return reason
-    history = History.from_reports(run.config, reports)
-    if not history.rounds:
-        return None
+def decide(config: RunConfig, reports: Sequence[RoundReport]) -> Decision:
+    """Decide what a run does after the last of these reports. Rounds that it has undone do not count."""
+    if reason := get_stop_reason(config, reports, count_training_passes(reports)):
+        return Decision("stop", reason)
 
-    harms = _find_harms(run, reports)
-    if harm := harms.get(reports[-1].round):
-        # The base model has no checkpoint if the run began without early stopping, or with a fixed rate up to 0.4.0.
-        has_checkpoint = CheckpointManager(run.config.paths.checkpoints).path(harm.best_round).exists()
-        if len(harms) > MAX_SETBACKS or not has_checkpoint:
-            return f"{harm.reason} (evaluation.early_stopping)"
-    if run.config.evaluation.early_stopping and run.algorithm.trains_on != "data" and _lacks_signal(history):
-        return (
-            "the reward gives no signal: its held-out evaluations exclude a useful gain in the remaining rounds "
-            "(evaluation.early_stopping)"
-        )
+    last_round = reports[-1].round
+    history = History.from_reports(config, reports).until(last_round)
+    has_enough_prompts = count_observations(history.num_prompts, history.seeds_per_prompt) >= MIN_COUNT_TO_ACT
+    if not config.evaluation.early_stopping or last_round not in history.rounds or not has_enough_prompts:
+        return Decision("continue")
+
+    best_round = choose_rollback_round(history)
+    if harm := _describe_harm(history, last_round, best_round):
+        reason, advice = harm
+        # The base model has no checkpoint if the run began without early stopping.
+        has_checkpoint = CheckpointManager(config.paths.checkpoints).path(best_round).exists()
+        if has_checkpoint and _count_setbacks(reports) < MAX_SETBACKS:
+            return Decision("go back", reason, advice, best_round)
+        return Decision("stop", f"{reason} (evaluation.early_stopping)")
+    if _lacks_signal(history, num_rounds_left=config.rounds - last_round):
+        return Decision("stop", f"{NO_SIGNAL} (evaluation.early_stopping)")
+    return Decision("continue")
+
+
+def _describe_harm(history: History, round: int, best_round: int) -> tuple[str, str] | None:
+    """Return a reason and advice if a round has a fault, or has clearly lowered the objective or a reward."""
+    if fault := find_fault(history, round):
+        return f"the model is {fault.kind}: {fault.reason}", advise_on_trade(history.config, fault)
+    gain = history.compare(history.objective, round, best_round)
+    if gain.high < 0:
+        objective = "the accuracy on held-out pairs" if history.objective == HELD_OUT_PAIRS else "the held-out reward"
+        other = "that of the best round" if best_round else "the base model's"
+        return f"{objective} is {-gain.mean:.3g} below {other}", ""
+    if loss := find_large_loss(history, round):  # without even a gain in return
+        return loss.reason, advise_on_trade(history.config, loss)
     return None
 
 
-def start_round(session: Session, round: int, reports: Sequence[RoundReport], *, first_step: int) -> Phase:
-    """Go back to the best round if the last one did harm. All processes must call this before a round.
-
-    Args:
-        session: the run in progress.
-        round: the round that starts.
-        reports: the reports of the base model and of the finished rounds.
-        first_step: the step at which the round resumes. Above 0, the trainer has already gone back.
-
-    Returns:
-        The algorithm's phase, with a smaller step size for each time that the run has gone back.
-    """
-    run = session.run
-    harms = _find_harms(run, reports)
-    factor = SETBACK_FACTOR ** len(harms)
-    phase = run.algorithm.phase(round, _list_ancestors(reports, harms))
-    if harm := harms.get(reports[-1].round):
-        phase = Phase(sampled_round=round, state=phase.state)  # earlier samples did the harm, or have been deleted
-        if first_step == 0:
-            restore_trainer(session, session.checkpoints.load(harm.best_round))
-            origin = f"round {harm.best_round}" if harm.best_round else "the base model"
-            action = f"going back to {origin}, with {factor:g} times the step size"
-            run.display.log(f"round {reports[-1].round}: {harm.reason}; {action}")
-    return replace(phase, lr_scale=factor * phase.lr_scale)
-
-
-def _list_ancestors(reports: Sequence[RoundReport], harms: Mapping[int, Harm]) -> list[RoundReport]:
-    """Return the reports without those of the rounds that going back has undone."""
-    ancestors: list[RoundReport] = []
-    for report in reports:
-        ancestors.append(report)
-        if harm := harms.get(report.round):
-            ancestors = [ancestor for ancestor in ancestors if ancestor.round <= harm.best_round]
-    return ancestors
-
-
-def _find_harms(run: Run, reports: Sequence[RoundReport]) -> dict[int, Harm]:
-    """Find the rounds that broke the model or significantly lowered its objective."""
-    history = History.from_reports(run.config, reports)
-    if not run.config.evaluation.early_stopping or _count_observations(history) < MIN_COUNT_TO_ACT:
-        return {}
-    harms = {}
-    best_rounds = list_best_rounds(history)
-    for round, best_round in zip(history.rounds, best_rounds[:-1], strict=True):
-        fault = find_fault(history, round)
-        gain = history.until(round).compare(history.objective, round, best_round)
-        if fault and fault.kind != "over-optimized":  # which only warns, and is not exported
-            harms[round] = Harm(f"the model is {fault.kind}: {fault.reason}", best_round)
-        elif gain.high < 0:
-            other = "that of the best round" if best_round else "the base model's"
-            harms[round] = Harm(f"{_name_objective(history)} is {-gain.mean:.3g} below {other}", best_round)
-    return harms
-
-
-def _count_observations(history: History) -> int:
-    """Count the evaluation prompts, or the seeds of the only one."""
-    num_samples = count_samples(history.base)
-    num_prompts = num_samples // history.config.evaluation.seeds_per_prompt
-    return num_samples if num_prompts == 1 else num_prompts
-
-
-def _name_objective(history: History) -> str:
-    return "the accuracy on held-out pairs" if history.objective == HELD_OUT_PAIRS else "the held-out reward"
-
-
-def _lacks_signal(history: History) -> bool:
+def _lacks_signal(history: History, num_rounds_left: int) -> bool:
     """Return whether several evaluations have found no gain, and exclude a useful one by the end of the run."""
-    if len(history.rounds) < NO_SIGNAL_PATIENCE or _count_observations(history) < MIN_COUNT_TO_ACT:
+    if history.base.is_offline or len(history.rounds) < NO_SIGNAL_PATIENCE:
         return False
     if any(history.evaluations[round].gains["reward"].low > 0 for round in history.rounds):
         return False
-    return not may_gain(history, by_round=history.config.rounds)
+    num_trained = len(history.reports) - 1
+    highest_pace = history.compare("reward", history.rounds[-1]).high / num_trained
+    return highest_pace * (num_trained + num_rounds_left) < history.useful_gain
+
+
+def _count_setbacks(reports: Sequence[RoundReport]) -> int:
+    return sum(report.phase.undone_rounds > 0 for report in reports)
+
+
+def compute_next_phase(run: Run, reports: Sequence[RoundReport], decision: Decision) -> Phase:
+    """Return the algorithm's phase in the next round, with a smaller step for each time that the run has gone back."""
+    last_round = reports[-1].round
+    num_setbacks = _count_setbacks(reports)
+    origin = decision.round if decision.action == "go back" else last_round
+    phase = run.algorithm.phase(last_round + 1, list_ancestors(reports[: origin + 1]))
+    if decision.action == "go back":
+        num_setbacks += 1
+        phase = Phase(sampled_round=last_round + 1, state=phase.state)  # earlier samples did the harm, or are deleted
+    return replace(phase, lr_scale=SETBACK_FACTOR**num_setbacks * phase.lr_scale, undone_rounds=last_round - origin)
+
+
+def go_back(session: Session, decision: Decision, phase: Phase) -> None:
+    """Restore the round of a decision, before the round with this phase. All processes must call this."""
+    restore_trainer(session, session.checkpoints.load(decision.round))
+    origin = f"round {decision.round}" if decision.round else "the base model"
+    action = f"going back to {origin}, with {phase.lr_scale:g} times the step size"
+    session.run.display.log(f"round {phase.sampled_round - 1}: {decision.reason}; {action}")
+    if decision.advice:
+        session.run.display.log(decision.advice)
 
 
 def have_scores_fallen(session: Session, reports: Sequence[RoundReport]) -> bool:
@@ -145,7 +131,7 @@ def have_scores_fallen(session: Session, reports: Sequence[RoundReport]) -> bool
         return False
     base = reports[0].evaluations[0]
     # An algorithm that does not sample generates and scores its images in its loss.
-    means = [report.rewards if run.algorithm.samples else report.training for report in reports[1:]]
+    means = [report.rewards if run.algorithm.samples else report.training for report in list_ancestors(reports)[1:]]
     rewards = [mean.get("reward", math.nan) for mean in means]
     earlier = [reward for reward in rewards[:-num_rounds] if not math.isnan(reward)]
     latest = [reward for reward in rewards[-num_rounds:] if not math.isnan(reward)]

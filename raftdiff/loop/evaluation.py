@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 
 import numpy as np
@@ -43,7 +43,6 @@ from raftdiff.storage.samples import SampleStore
 
 from . import early_stopping, sampling, scoring
 from .base_cache import cache_base_images
-from .budget import configure_full_size
 from .checkpointing import load_export_adapter, restore_trainer
 from .held_out_pairs import add_pair_accuracy
 from .log_ratios import compute_text_log_ratios
@@ -65,7 +64,7 @@ def evaluate_if_due(session: Session, report: RoundReport, earlier: Sequence[Rou
 
 def _add_evaluations(session: Session, report: RoundReport, base: RoundReport) -> RoundReport:
     with session.trainer.use_ema():
-        evaluations = _evaluate(session, report.round, base.evaluations)
+        evaluations = evaluate_round(session, report.round, base.evaluations)
     return replace(report, evaluations=evaluations, costs=(*report.costs, *session.collect_costs()))
 
 
@@ -80,7 +79,7 @@ def evaluate_base(session: Session) -> tuple[Evaluation, ...]:
     """
     set_baselines(session)
     with session.run.policy.reference():
-        return _evaluate(session, 0)
+        return evaluate_round(session, 0)
 
 
 def evaluate_run(run: Run, round: int | None = None) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ...]]:
@@ -110,9 +109,6 @@ def evaluate_run(run: Run, round: int | None = None) -> tuple[tuple[Evaluation, 
     return evaluate_policy(run, round)
 
 
-@explain_out_of_memory()
-@detect_lost_peers()
-@default_torch_state()
 def evaluate_policy(run: Run, round: int = 1) -> tuple[tuple[Evaluation, ...], tuple[Evaluation, ...]]:
     """Evaluate the reference and the current policy on `run.held_out`, without a run folder.
 
@@ -126,26 +122,26 @@ def evaluate_policy(run: Run, round: int = 1) -> tuple[tuple[Evaluation, ...], t
     Returns:
         The evaluations of the reference and those of the policy, one for each guidance scale.
     """
-    # The processes exchange samples and scores through files.
-    directory = shared_temporary_directory(run.accelerator, run.config.folder.parent)
-    with directory as scratch, handle_stop_signals() as stop, run.offloading:
-        config = run.config.model_copy(update={"output": scratch})
-        session = Session(replace(run, config=config), stop)
+    with open_scratch_session(run) as session:
         base = evaluate_base(session)
-        return base, _evaluate(session, round, base)
+        return base, evaluate_round(session, round, base)
 
 
-def complete_last_report(session: Session, reports: Sequence[RoundReport]) -> RoundReport:
-    """Return the report of a run's last round, with the evaluations that are due only at the end."""
-    *earlier, last = reports
-    if not last.evaluations:  # the round was not known to be the last one when it was published
-        last = _evaluate_last_round(session, reports)
-    if session.config.evaluation.full_size and not last.full_size:
-        last = _evaluate_full_size(session, [*earlier, last])
-    return last
+@contextmanager
+def open_scratch_session(run: Run) -> Iterator[Session]:
+    """Context manager that evaluates a run in a temporary folder, through which its processes exchange samples."""
+    with (
+        explain_out_of_memory(),
+        detect_lost_peers(),
+        default_torch_state(),
+        shared_temporary_directory(run.accelerator, run.config.folder.parent) as scratch,
+        handle_stop_signals() as stop,
+        run.offloading,
+    ):
+        yield Session(replace(run, config=run.config.model_copy(update={"output": scratch})), stop)
 
 
-def _evaluate_last_round(session: Session, reports: Sequence[RoundReport]) -> RoundReport:
+def evaluate_last_round(session: Session, reports: Sequence[RoundReport]) -> RoundReport:
     """Evaluate the last round, which was published without an evaluation, and publish it again."""
     last = reports[-1]
     restore_trainer(session, session.checkpoints.load(last.round))  # the policy may be some steps into the next round
@@ -156,27 +152,18 @@ def _evaluate_last_round(session: Session, reports: Sequence[RoundReport]) -> Ro
     return report
 
 
-def _evaluate_full_size(session: Session, reports: Sequence[RoundReport]) -> RoundReport:
-    """Evaluate the base model and the round to export at `evaluation.full_size`, and publish the last round again."""
-    run = session.run
-    last = reports[-1]
-    exported_round = compute_run_verdict(run.config, reports).round
-    resized = Session(replace(run, config=configure_full_size(run.config), held_out_data=()), session.stop)
-    resized.cost_tracker = session.cost_tracker
-    with run.policy.reference():
-        base = _evaluate_all_scales(resized, 0)
-    run.policy.load_adapter(load_export_adapter(session.checkpoints.load(exported_round)))
-    aligned = _evaluate_all_scales(resized, exported_round, base)
-
-    restore_trainer(session, session.checkpoints.load(last.round))
-    report = replace(last, full_size=(*base, *aligned), costs=(*last.costs, *session.collect_costs()))
-    republish_round(session, report, reports[:-1])
-    return report
+def evaluate_round(session: Session, round: int, base: Sequence[Evaluation] = ()) -> tuple[Evaluation, ...]:
+    """Evaluate the policy at each guidance scale, with `add_side_metrics`, and search for near copies."""
+    evaluations = evaluate_all_scales(session, round, base)
+    record_nearest_examples(session, round)
+    return add_side_metrics(session, round, evaluations)
 
 
-def _evaluate(session: Session, round: int, base: Sequence[Evaluation] = ()) -> tuple[Evaluation, ...]:
-    """Evaluate the policy at each guidance scale, and at the first also without its triggers."""
-    first, *others = _evaluate_all_scales(session, round, base)
+def add_side_metrics(session: Session, round: int, evaluations: Sequence[Evaluation]) -> tuple[Evaluation, ...]:
+    """Add what the held-out samples do not measure to the first evaluation: pairs, and prompts without triggers."""
+    first, *others = evaluations
+    if session.run.held_out_data and session.run.algorithm.pairs:
+        first = add_pair_accuracy(session, round, first)
     return _add_change_without_trigger(session, round, first), *others
 
 
@@ -198,7 +185,7 @@ def _add_change_without_trigger(session: Session, round: int, evaluation: Evalua
     return replace(evaluation, metrics={**evaluation.metrics, **change}, gains=gains)
 
 
-def _evaluate_all_scales(session: Session, round: int, base: Sequence[Evaluation] = ()) -> tuple[Evaluation, ...]:
+def evaluate_all_scales(session: Session, round: int, base: Sequence[Evaluation] = ()) -> tuple[Evaluation, ...]:
     """Evaluate the policy at each guidance scale, with its gains over `base`, which is empty for the base model."""
     run = session.run
     stop = session.stop
@@ -241,10 +228,6 @@ def _evaluate_all_scales(session: Session, round: int, base: Sequence[Evaluation
                 inapplicable=mask_inapplicable(samples, rewards),
             )
             evaluations.append(evaluation)
-            if index == 0:  # the scale that reports show
-                record_nearest_examples(session, round, samples)
-    if run.held_out_data and run.algorithm.pairs:  # the accuracy does not depend on the guidance scale
-        evaluations[0] = add_pair_accuracy(session, round, evaluations[0])
     return tuple(evaluations)
 
 

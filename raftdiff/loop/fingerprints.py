@@ -20,7 +20,6 @@ from raftdiff.core.errors import ChangedRunError, DataError, ResumeError, Weight
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Sample
-from raftdiff.functional.evaluation import VELOCITY_NORM
 from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.checks import Check, report_check
 from raftdiff.runtime.distributed import all_gather, broadcast
@@ -146,11 +145,10 @@ def hash_base_evaluation(run: Run, guidance_scale: float) -> str:
             "adapter": {"reference"},
             "sampling": {"batch_size", "num_inference_steps", "sizes"},
             "training": {"precision"},
-            "evaluation": {"seeds_per_prompt"},
+            "evaluation": {"seeds_per_prompt", "num_interim_prompts"},
         }
     )
-    # Samples that were cached up to 0.4.0 have another prediction norm.
-    return _hash([VELOCITY_NORM, settings, guidance_scale, run.policy.fingerprint(), _evaluation_fingerprints(run)])
+    return _hash([settings, guidance_scale, run.policy.fingerprint(), _evaluation_fingerprints(run)])
 
 
 def _changed_names(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:

@@ -47,6 +47,7 @@ def _iter_prompts(run: Run, first_round: int) -> Iterator[Prompt]:
     """Yield the prompts that the remaining rounds use unless samples tie, with repetitions."""
     config = run.config
     yield from run.held_out
+    yield from run.other_prompts
     yield from (job.prompt for job in make_jobs_without_trigger(config, run.held_out))
     if run.algorithm.trains_on != "data" and run.writer is None:
         rounds = iter_round_prompts(run.prompts, per_round=config.prompts.per_round, seed=config.seed)

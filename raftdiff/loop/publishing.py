@@ -24,10 +24,10 @@ from raftdiff.core.types import (
 )
 from raftdiff.functional.advice import format_settings, suggest_longer_texts
 from raftdiff.functional.evaluation import TRUNCATED, is_truncated
+from raftdiff.functional.faults import find_fault
 from raftdiff.functional.history import History
 from raftdiff.functional.objectives import compute_evaluation_scores
 from raftdiff.functional.selection import find_tied_prompts
-from raftdiff.functional.verdict import find_fault
 from raftdiff.reporting.model_card import (
     build_modelspec,
     build_provenance,

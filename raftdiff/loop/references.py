@@ -65,10 +65,11 @@ def restore_baseline(reward: Reward, run_folder: Path) -> None:
     reward.set_baseline(_read_valid_images(samples))
 
 
-def record_nearest_examples(session: Session, round: int, samples: Sequence[Sample]) -> None:
-    """Store the nearest example of each sample in the main process, if the run has a reward with examples."""
+def record_nearest_examples(session: Session, round: int) -> None:
+    """Store the nearest example of each held-out sample in the main process, if a reward has examples."""
     if not session.is_main or not session.run.reference_rewards:
         return
+    samples = session.open_evaluation_store().list_samples(round)
     reward = session.run.reference_rewards[0]
     batch_size = session.config.sampling.batch_size
     batcher = make_batcher(reward, batch_size)

@@ -40,6 +40,7 @@ from raftdiff.storage.samples import SampleStore, open_baseline_store
 
 from .budget import count_rounds_per_checkpoint
 from .checkpointing import get_reward_sources, restore_trainer
+from .early_stopping import compute_next_phase, decide
 from .fingerprints import (
     check_fingerprints,
     check_rewards_unchanged,
@@ -305,7 +306,7 @@ def _get_reason_to_repeat_round(session: Session, checkpoint: Checkpoint) -> str
     if "sampling.samples_per_prompt" in _diff_settings(run, RunPaths(checkpoint.folder).config):
         return "sampling.samples_per_prompt has changed"
     reports = parse_metrics(checkpoint.file(session.paths.metrics.name), session.paths.metrics)
-    phase = run.algorithm.phase(checkpoint.round + 1, reports)
+    phase = compute_next_phase(run, reports, decide(run.config, reports))
     if phase.improve:  # the samples are from an earlier round, so repeating this one would not bring them back
         return None
 
@@ -387,8 +388,9 @@ def _discard_later_samples(run: Run, store: SampleStore, checkpoint: Checkpoint 
     num_kept_rounds = count_rounds_per_checkpoint(run.config, run.algorithm) if is_unchanged else 1
     _discard_rounds_after(store, round + num_kept_rounds)
     _discard_rounds_after(SampleStore(store.paths.without_trigger), round)
-    for evaluation_folder in [*store.paths.list_evaluations(), *RunPaths(store.paths.full_size).list_evaluations()]:
-        _discard_rounds_after(SampleStore(evaluation_folder), round)
+    for folder in [store.paths.folder, *store.paths.final.glob("*")]:
+        for evaluation_folder in RunPaths(folder).list_evaluations():
+            _discard_rounds_after(SampleStore(evaluation_folder), round)
 
 
 def _discard_rounds_after(store: SampleStore, last_round: int) -> None:

@@ -10,6 +10,7 @@ from raftdiff.runtime.torch_state import default_torch_state
 from raftdiff.storage.metrics import read_metrics
 
 from . import early_stopping, evaluation, publishing, sampling, scoring, selection, time_limit, train_stage
+from .final_evaluation import complete_last_report
 from .new_run_advice import explain_new_run
 from .prompt_encoding import encode_prompts_ahead
 from .resume import back_up_run, explain_how_to_resume, start_or_resume
@@ -51,7 +52,7 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
             with publishing.export_if_sampling_fails(session, reports):
                 take_rounds(session, reports, first_step=first_step)
                 with publishing.export_if_out_of_memory(session, reports):
-                    reports[-1] = evaluation.complete_last_report(session, reports)
+                    complete_last_report(session, reports)
             return publishing.finish_run(session, reports)
 
 
@@ -66,13 +67,15 @@ def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int
     run = session.run
     first_round = reports[-1].round + 1
     for round in range(first_round, run.config.rounds + 1):
-        reason = early_stopping.get_early_stop_reason(run, reports)
-        if not reason and round > first_round:  # each command makes progress
-            reason = time_limit.get_stop_reason(run, reports)
-        if reason:
-            run.display.log(f"stopped after round {round - 1}: {reason}")
+        decision = early_stopping.decide(run.config, reports)
+        if round > first_round:  # each command makes progress
+            decision = time_limit.stop_if_late(run, reports, decision)
+        if decision.action == "stop":
+            run.display.log(f"stopped after round {round - 1}: {decision.reason}")
             return
-        phase = early_stopping.start_round(session, round, reports, first_step=first_step)
+        phase = early_stopping.compute_next_phase(run, reports, decision)
+        if decision.action == "go back" and first_step == 0:  # a round that resumes has gone back already
+            early_stopping.go_back(session, decision, phase)
         prompts = sampling.choose_prompts(session, phase.sampled_round, reports)
         if round == first_round:
             prompts = time_limit.limit_prompts(session, phase, prompts, reports)

@@ -112,6 +112,8 @@ class Run:
     """The training prompts."""
     held_out: Sequence[Prompt]
     """The evaluation prompts."""
+    other_prompts: Sequence[Prompt] = ()
+    """Prompts of other kinds, for the final evaluation."""
     initial_tags: dict[str, dict[str, int]] | None = None
     """The `ss_tag_frequency` of `adapter.init_from`, which the exported LoRA keeps."""
     data: Sequence[Example] = ()
@@ -234,6 +236,10 @@ class Session:
             accelerator=self.run.accelerator,
         )
 
+    def release_trainer(self) -> None:
+        """Free the optimizer state and the copies of the trained weights."""
+        vars(self).pop("trainer", None)
+
     def open_evaluation_store(self, guidance_scale: float | None = None) -> SampleStore:
         """Open the store of the held-out samples.
 
@@ -302,4 +308,8 @@ def open_session(run: Run) -> Iterator[Session]:
     lock = RunLock(run.config.folder) if run.accelerator.is_main_process else None
     log_checks = run.checks.activate(strict=run.config.strict_checks)
     with lock or nullcontext(), handle_stop_signals() as stop, detect_lost_peers(), run.offloading, log_checks:
-        yield Session(run, stop, lock)
+        session = Session(run, stop, lock)
+        try:
+            yield session
+        finally:
+            session.release_trainer()  # the offloaded models return to the GPU next

@@ -25,7 +25,7 @@ from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Phase, Prompt, RoundReport, Sample
 from raftdiff.data.prompts import load_prompts, save_prompts
 from raftdiff.data.triggers import remove_triggers
-from raftdiff.functional.seeds import choose_image_sizes, choose_round_prompts, derive_sample_seed
+from raftdiff.functional.seeds import choose_image_sizes, choose_round_prompts, derive_sample_seed, take_evenly
 from raftdiff.functional.validity import check_finite
 from raftdiff.runtime.batches import group_indices
 from raftdiff.runtime.distributed import all_gather, parallel_map, rank_slice
@@ -44,14 +44,11 @@ BASELINE_SEED_OFFSET = 2**32
 GenerateFn = Callable[[Sequence[Prompt], Sequence[int]], list[Sample]]
 
 
-def make_held_out_jobs(
-    config: RunConfig, prompts: Sequence[Prompt], seeds_per_prompt: int | None = None
-) -> list[Sample]:
+def make_held_out_jobs(config: RunConfig, prompts: Sequence[Prompt]) -> list[Sample]:
     """List the samples to generate in an evaluation. They are the same for every model."""
-    samples_per_prompt = seeds_per_prompt or config.evaluation.seeds_per_prompt
-    return _make_jobs(
-        prompts, samples_per_prompt, run_seed=config.seed, round=HELD_OUT_ROUND, sizes=config.sampling.sizes
-    )
+    prompts = take_evenly(prompts, config.evaluation.num_interim_prompts)
+    num_seeds = config.evaluation.seeds_per_prompt
+    return _make_jobs(prompts, num_seeds, run_seed=config.seed, round=HELD_OUT_ROUND, sizes=config.sampling.sizes)
 
 
 def make_jobs_without_trigger(config: RunConfig, prompts: Sequence[Prompt]) -> list[Sample]:
@@ -59,7 +56,8 @@ def make_jobs_without_trigger(config: RunConfig, prompts: Sequence[Prompt]) -> l
     if not config.triggers:
         return []
     jobs = []
-    for job in make_held_out_jobs(config, prompts[:MAX_SAMPLES_WITHOUT_TRIGGER], seeds_per_prompt=1):
+    first_prompts = prompts[:MAX_SAMPLES_WITHOUT_TRIGGER]
+    for job in _make_jobs(first_prompts, 1, run_seed=config.seed, round=HELD_OUT_ROUND, sizes=config.sampling.sizes):
         if text := remove_triggers(job.prompt.text, config.triggers):
             jobs.append(replace(job, prompt=replace(job.prompt, text=text)))
     return jobs

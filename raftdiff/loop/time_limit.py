@@ -11,10 +11,12 @@ import time
 from collections.abc import Sequence
 
 from raftdiff.core.types import Phase, Prompt, RoundReport
+from raftdiff.functional.sequential_test import needs_fresh_seeds
 from raftdiff.runtime.distributed import broadcast
 
-from .budget import count_full_size_ratio
+from .budget import count_full_size_ratio, count_look_samples, count_other_prompt_seeds
 from .checkpointing import save_checkpoint
+from .early_stopping import Decision
 from .run import Run, Session
 from .sampling import find_stored_ids, make_round_jobs
 
@@ -24,24 +26,36 @@ MIN_ROUND_FRACTION = 0.9  # of the last round's time, that must be left for anot
 
 
 def get_seconds_left(run: Run, reports: Sequence[RoundReport]) -> float:
-    """Return the time until the final evaluation must begin, by the main process's clock. All must call this."""
+    """Return the time until the next round must be evaluated, if it is the last. All processes must call this."""
     config = run.config
-    if config.minutes is None:
-        return math.inf
-    num_final_samples: float = _count_evaluation_samples(reports)
+    num_prompts = len(run.held_out)
+    num_samples: float = _count_evaluation_samples(reports)
+    num_candidates = 1 + sum(bool(report.evaluations) for report in reports[1:])
+    if needs_fresh_seeds(config, num_prompts, num_candidates):
+        num_samples += count_look_samples(config, num_prompts, config.evaluation.seeds_per_prompt)
     if config.evaluation.full_size:
-        num_final_samples += 2 * len(run.held_out) * count_full_size_ratio(config)
-    reserved_s = MARGIN * 60 * config.minutes + num_final_samples * _estimate_sample_seconds(reports)
+        num_samples += 2 * num_prompts * count_full_size_ratio(config)
+    num_samples += 2 * len(run.other_prompts) * count_other_prompt_seeds(config)
+    return get_seconds_left_after(run, reports, num_samples)
+
+
+def get_seconds_left_after(run: Run, reports: Sequence[RoundReport], num_samples: float) -> float:
+    """Return the time that evaluating some samples would leave, by the main process's clock. All must call this."""
+    minutes = run.config.minutes
+    if minutes is None:
+        return math.inf
+    reserved_s = MARGIN * 60 * minutes + num_samples * _estimate_sample_seconds(reports)
     elapsed_s = time.monotonic() - run.start_time
-    return broadcast(run.accelerator, 60 * config.minutes - elapsed_s - reserved_s)
+    return broadcast(run.accelerator, 60 * minutes - elapsed_s - reserved_s)
 
 
-def get_stop_reason(run: Run, reports: Sequence[RoundReport]) -> str | None:
-    """Return a reason to stop if another round like the last one would not fit. All processes must call this."""
+def stop_if_late(run: Run, reports: Sequence[RoundReport], decision: Decision) -> Decision:
+    """Overrule a decision if another round like the last one would not fit. All processes must call this."""
     round_s = sum(cost.seconds for cost in reports[-1].costs if cost.stage != "evaluate")
-    if get_seconds_left(run, reports) >= MIN_ROUND_FRACTION * round_s:
-        return None
-    return f"another round would exceed {run.config.minutes:g} minutes; continue with {run.resume_hint}"
+    if decision.action == "stop" or get_seconds_left(run, reports) >= MIN_ROUND_FRACTION * round_s:
+        return decision
+    limit = f"{run.config.minutes:g} minutes"
+    return Decision("stop", f"another round would exceed {limit}; continue with {run.resume_hint}")
 
 
 def limit_prompts(

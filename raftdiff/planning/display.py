@@ -72,6 +72,11 @@ def format_plan_details(plan: Plan) -> list[str]:
         f"passes: {pass_unit}, the unit of `budget`; those with gradients count three times",
         "round 1: passes of the first round",
     ]
+    if "final" in plan.stages:
+        others = f", with {plan.other_prompts} prompts of other kinds" if plan.other_prompts else ""
+        lines.append(f"final: the base model and the exported round on fresh seeds{others}")
+    if plan.further_looks.images:
+        lines.append(_describe_further_looks(plan))
     if size := config.evaluation.full_size:
         lines.append(f"full size: the base model and the LoRA at {size.width}x{size.height} pixels, at the end")
     if config.prompts.writer:
@@ -93,10 +98,19 @@ def _describe_rounds(plan: Plan) -> str:
     return f"rounds: {num_rounds}, each on {report.selected} {examples}"
 
 
+def _describe_further_looks(plan: Plan) -> str:
+    work = plan.further_looks
+    cost = f"{work.passes:,} passes"
+    if plan.speed:
+        cost += f", {format_estimate(work.images * plan.speed.seconds['evaluate'])}"
+    return f"if the gain is not clear, the final evaluation takes up to {work.images:,} more {plan.noun} ({cost})"
+
+
 def _describe_evaluations(plan: Plan) -> str:
     settings = plan.config.evaluation
     count = sum("evaluate" in round_plan.work for round_plan in plan.rounds)
-    line = f"evaluations: {count}, including the base model's, on {plan.held_out} prompts x {settings.seeds_per_prompt}"
+    size = f"{plan.interim_prompts} prompts x {settings.seeds_per_prompt}"
+    line = f"evaluations: {count}, including the base model's, on {size}"
     if settings.guidance_scales:
         line += ", at guidance " + ", ".join(f"{scale:g}" for scale in settings.guidance_scales)
     return line

@@ -20,11 +20,14 @@ from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.references import MAX_SAMPLES_WITHOUT_TRIGGER, NUM_BASELINE_SAMPLES
 from raftdiff.core.types import Completion, Group, Phase, Prompt, RoundReport, Sample, ScoredSample, Trajectory
 from raftdiff.functional.selection import compute_mix_counts
+from raftdiff.functional.sequential_test import list_looks, needs_fresh_seeds
 from raftdiff.loop.agreement import choose_pairs
 from raftdiff.loop.budget import (
     NUM_PROBE_SAMPLES,
     compute_round_size,
     count_full_size_ratio,
+    count_look_samples,
+    count_other_prompt_seeds,
     count_rounds_per_checkpoint,
     ends_block,
     get_min_steps,
@@ -33,7 +36,7 @@ from raftdiff.loop.budget import (
 from raftdiff.loop.step_size import list_measured_steps, rescales_rounds
 from raftdiff.storage.checkpoints import CheckpointManager
 
-EVALUATION_STAGES = ("evaluate", "full size")
+EVALUATION_STAGES = ("evaluate", "final", "full size")
 DISK_BYTES_PER_S = 500e6  # assumed: a SATA SSD
 EMPTY_REPORT = RoundReport(round=0, requested=0, scored=0, failed=0, skipped=0, selected=0, rewards={}, training={})
 
@@ -115,6 +118,8 @@ class Plan:
     """Number of training prompts."""
     held_out: int
     """Number of prompts to evaluate on."""
+    other_prompts: int = 0
+    """Number of prompts of other kinds in the final evaluation."""
     data: int = 0
     """Number of examples of `data.path` to train on."""
     held_out_data: int = 0
@@ -134,9 +139,26 @@ class Plan:
         rounds = [RoundPlan(work={"evaluate": self._count_evaluation(is_base_model=True)}, report=EMPTY_REPORT)]
         while len(rounds) <= self.config.rounds and not _find_stop_reason(self.config, rounds):
             rounds.append(self._plan_round(len(rounds), rounds))
+        final_images = self._count_first_look(rounds) + 2 * self.other_prompts * count_other_prompt_seeds(self.config)
+        if final_images:
+            rounds[-1].work["final"] = self._count_final_evaluation(final_images)
         if self.config.evaluation.full_size:
-            rounds[-1].work["full size"] = self._count_full_size()
+            rounds[-1].work["full size"] = self._count_final_evaluation(2 * self.held_out)
         return rounds
+
+    @property
+    def further_looks(self) -> StageWork:
+        """The most that the final evaluation adds to `stages`, if the gain is not clear at once."""
+        looks = list_looks(self.config, self.held_out)
+        if len(looks) < 2:
+            return StageWork()
+        max_images = count_look_samples(self.config, self.held_out, looks[-1])
+        return self._count_final_evaluation(max_images - self._count_first_look(self.rounds))
+
+    @property
+    def interim_prompts(self) -> int:
+        """Number of prompts in the evaluations during training."""
+        return min(self.held_out, self.config.evaluation.num_interim_prompts or self.held_out)
 
     @property
     def stop_reason(self) -> str | None:
@@ -167,7 +189,8 @@ class Plan:
     def seconds(self) -> dict[str, float]:
         """The estimated duration of each stage. NaN if it is not known."""
         per_image = dict(self.speed.seconds) if self.speed else {}
-        per_image["full size"] = count_full_size_ratio(self.config) * per_image.get("evaluate", math.nan)
+        per_image["final"] = per_image.get("evaluate", math.nan)
+        per_image["full size"] = count_full_size_ratio(self.config) * per_image["final"]
         return {stage: per_image.get(stage, math.nan) * work.images for stage, work in self.stages.items()}
 
     @property
@@ -200,7 +223,8 @@ class Plan:
         num_recent_checkpoints = CheckpointManager(self.config.paths.checkpoints).keep
         num_recent_rounds = num_recent_checkpoints * count_rounds_per_checkpoint(self.config, self.algorithm)
         sample_bytes = self._count_stored_samples(num_recent_rounds) * sizes["samples"]
-        evaluation_bytes = self.stages["evaluate"].images * sizes["evaluation"]
+        evaluations = self.stages["evaluate"] + self.stages.get("final", StageWork()) + self.further_looks
+        evaluation_bytes = evaluations.images * sizes["evaluation"]
         num_checkpoints = min(len(self.rounds) - 1, num_recent_checkpoints + 1)  # the best round may be an older one
         if self.config.training.save_every_steps:
             num_checkpoints += 1
@@ -287,11 +311,19 @@ class Plan:
                 work["judge"] = self._count_work("judge", self.held_out_data)
         return RoundPlan(work=work, report=report)
 
-    def _count_full_size(self) -> StageWork:
-        """Count the final evaluation of the base model and the adapter, with one seed for each prompt."""
-        images = 2 * self.held_out
-        num_rewards = len(self.config.rewards) + len(self.config.evaluation.held_out_rewards)
-        return self._count_work("evaluate", images, scorings=images * num_rewards)
+    def _count_first_look(self, rounds: Sequence[RoundPlan]) -> int:
+        """Count the samples on fresh seeds that the final evaluation takes even if the gain is clear."""
+        num_candidates = sum("evaluate" in plan.work for plan in rounds[1:])
+        if not needs_fresh_seeds(self.config, self.held_out, num_candidates):
+            return 0
+        return count_look_samples(self.config, self.held_out, self.config.evaluation.seeds_per_prompt)
+
+    def _count_final_evaluation(self, images: int) -> StageWork:
+        """Count the work for some samples, half of which are the base model's."""
+        each = images // 2
+        num_scorings = each * (len(self.config.rewards) + len(self.config.evaluation.held_out_rewards))
+        base = self._count_evaluated_samples(each, num_scorings, is_base_model=True)
+        return base + self._count_evaluated_samples(each, num_scorings, is_base_model=False)
 
     def _count_drift_probe(self, num_steps: int, earlier: Sequence[RoundPlan]) -> StageWork:
         """Count the passes of `DriftProbe`, at the start of a round and in each measurement."""
@@ -331,12 +363,15 @@ class Plan:
     def _count_evaluation(self, *, is_base_model: bool) -> StageWork:
         settings = self.config.evaluation
         rewards = [*self.config.rewards, *settings.held_out_rewards]
-        images = self.held_out * settings.seeds_per_prompt * len(settings.guidance_scales or [1.0])
+        images = self.interim_prompts * settings.seeds_per_prompt * len(settings.guidance_scales or [1.0])
         num_scorings = images * len(rewards)
         if is_base_model and self.config.references and not self.config.references.disliked:
             images += NUM_BASELINE_SAMPLES
         if self.config.triggers:
             images += min(self.held_out, MAX_SAMPLES_WITHOUT_TRIGGER)
+        return self._count_evaluated_samples(images, num_scorings, is_base_model=is_base_model)
+
+    def _count_evaluated_samples(self, images: int, num_scorings: int, *, is_base_model: bool) -> StageWork:
         work = self._count_work("evaluate", images, scorings=num_scorings)
         if is_base_model and self.config.model.modality == "text" and not self.algorithm.value_head:
             return replace(work, passes=round(work.passes / 2))  # the base model needs no reference pass for the KL

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from raftdiff.assembly.checks import InputCounts
-from raftdiff.assembly.prompts import build_prompts
+from raftdiff.assembly.prompts import build_other_prompts, build_prompts
 from raftdiff.assembly.resolve import resolve_data, resolve_held_out_examples, resolve_regularization_data
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
@@ -52,7 +52,8 @@ def build_static_plan(
         prompts, held_out = build_prompts(
             config, trains_on_prompts=algorithm.trains_on != "data", inspect=inspect_pipeline_cached
         )
-        counts = InputCounts(len(prompts), len(held_out), _count_examples(config, algorithm))
+        other_prompts = build_other_prompts(config, held_out, inspect=inspect_pipeline_cached)
+        counts = InputCounts(len(prompts), len(held_out), _count_examples(config, algorithm), len(other_prompts))
         if config.model.modality == "text":
             num_tokens = _count_tokens(config, [*prompts, *held_out])
     num_held_out_data = round(counts.data * config.data.eval_fraction) if config.data else 0
@@ -93,6 +94,7 @@ def build_static_plan(
         algorithm=algorithm,
         prompts=counts.prompts,
         held_out=counts.held_out,
+        other_prompts=counts.other_prompts,
         data=num_training_data,
         held_out_data=num_held_out_data,
         trajectory=trajectory,

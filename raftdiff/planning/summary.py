@@ -77,7 +77,7 @@ def list_warnings(plan: Plan) -> list[str]:
     evaluation_s = _estimate_required_evaluations(plan)
     if evaluation_s > MAX_EVALUATION_FRACTION * 60 * (plan.config.minutes or math.inf):
         warnings.append(
-            f"the first and the last evaluation take about {format_estimate(evaluation_s)} of the "
+            f"the evaluations at the start and the end take about {format_estimate(evaluation_s)} of the "
             f"{plan.config.minutes:g} minutes: raise minutes, or use fewer evaluation.prompts or seeds_per_prompt"
         )
     if plan.config.model.path in MODELS.names():
@@ -116,7 +116,7 @@ def _estimate_required_evaluations(plan: Plan) -> float:
     """Return the seconds of the evaluations that no time limit shortens, or NaN if they are not known."""
     seconds = plan.seconds
     fraction_of_images = plan.rounds[0].work["evaluate"].images / plan.stages["evaluate"].images
-    return 2 * fraction_of_images * seconds["evaluate"] + seconds.get("full size", 0.0)
+    return 2 * fraction_of_images * seconds["evaluate"] + seconds.get("final", 0.0) + seconds.get("full size", 0.0)
 
 
 def _count_repeats(plan: Plan) -> float:

@@ -19,5 +19,6 @@ sampling:
 evaluation:
   prompts: packaged:held-out
   every: 12
+  num_interim_prompts: 24
   held_out_rewards: [{name: hpsv2.1}]
   full_size: {height: 1024, width: 1024}

@@ -16,4 +16,5 @@ sampling:
 evaluation:
   prompts: packaged:held-out
   every: 12
+  num_interim_prompts: 24
   held_out_rewards: [{name: hpsv2.1}]

@@ -51,8 +51,7 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
     reports = result.reports
     rows = result.rows
     costs = sum_stage_costs(reports)
-    pairs = pair_samples(before, after, MAX_PAIRS)
-    pair_views = [(base.prompt.text, view_pair(base, aligned)) for base, aligned in pairs]
+    pair_views = _view_pairs(pair_samples(before, after, MAX_PAIRS))
     match_store = MatchStore(result.folder)
     matches = match_store.read_matches(result.exported.round)
     html = render_page(
@@ -63,7 +62,8 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
         tables=group_by_guidance(rows),
         first_pairs=pair_views[:NUM_FIRST_PAIRS],
         more_pairs=pair_views[NUM_FIRST_PAIRS:],
-        full_size_pairs=[(base.prompt.text, view_pair(base, after)) for base, after in result.list_full_size_pairs()],
+        full_size_pairs=_view_pairs(result.list_final_pairs("full-size")),
+        other_pairs=_view_pairs(result.list_final_pairs("other-prompts", MAX_PAIRS)),
         nearest=_view_nearest_examples(after, matches, match_store),
         num_matches=len(matches),
         charts=draw_charts(reports, config.trained_rewards),
@@ -81,6 +81,10 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
     )
     write_file(result.report_path, html.encode())
     return result.report_path
+
+
+def _view_pairs(pairs: Sequence[tuple[Sample, Sample]]) -> list[tuple[str, object]]:
+    return [(base.prompt.text, view_pair(base, aligned)) for base, aligned in pairs]
 
 
 def _view_nearest_examples(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from html import escape
 from pathlib import Path
@@ -15,8 +15,9 @@ from PIL import Image
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError, MissingExtraError
 from raftdiff.core.layout import RunPaths
-from raftdiff.core.types import Evaluation, RoundReport, Sample
-from raftdiff.functional.verdict import Verdict, compute_run_verdict, get_export_evaluations
+from raftdiff.core.types import Evaluation, FinalPart, PairedEvaluation, RoundReport, Sample
+from raftdiff.functional.history import History
+from raftdiff.functional.verdict import Verdict, collect_evidence, compute_run_verdict, describe_other_prompts
 from raftdiff.runtime.checks import Check
 from raftdiff.storage.metrics import find_comfyui_lora, flatten_metrics
 from raftdiff.storage.reference_matches import MatchStore
@@ -53,8 +54,8 @@ class Result:
     """The reports of all rounds. The first is the base model's."""
     verdict: Verdict
     """The verdict on the exported model. Use the model if its `kind` is `healthy`."""
-    aligned: tuple[Evaluation, ...]
-    """The evaluations of the exported round. Their intervals account for selecting the best round."""
+    final: Mapping[FinalPart, PairedEvaluation]
+    """The evaluations that the verdict rests on: `held-out`, and `full-size` and `other-prompts` if it has them."""
     comfyui_path: Path | None = None
     """The exported LoRA as a file for ComfyUI. None until the run has finished, or if the model has no such format."""
     load_snippet: str = ""
@@ -81,9 +82,9 @@ class Result:
             The result, without `load_snippet`, `overlap_warning`, `checks` and `notes`.
         """
         verdict = compute_run_verdict(config, reports)
-        aligned = get_export_evaluations(config, reports, verdict.round)
+        final = collect_evidence(config, reports)
         comfyui_path = find_comfyui_lora(config.folder, verdict.round)
-        return cls(config=config, reports=tuple(reports), verdict=verdict, aligned=aligned, comfyui_path=comfyui_path)
+        return cls(config=config, reports=tuple(reports), verdict=verdict, final=final, comfyui_path=comfyui_path)
 
     @property
     def folder(self) -> Path:
@@ -107,8 +108,13 @@ class Result:
 
     @property
     def base(self) -> tuple[Evaluation, ...]:
-        """The evaluations of the base model."""
-        return self.reports[0].evaluations
+        """The evaluations of the base model on the held-out prompts, one for each guidance scale."""
+        return self.final["held-out"].base
+
+    @property
+    def aligned(self) -> tuple[Evaluation, ...]:
+        """The evaluations of the exported round on the same prompts and seeds, with their `gains`."""
+        return self.final["held-out"].aligned
 
     @property
     def is_offline(self) -> bool:
@@ -124,9 +130,9 @@ class Result:
     def full_size_message(self) -> str | None:
         """The gains at `evaluation.full_size`, once they have been measured."""
         size = self.config.evaluation.full_size
-        if size is None or not self.reports[-1].full_size:
+        if size is None or "full-size" not in self.final:
             return None
-        _, aligned = self.reports[-1].full_size
+        [aligned] = self.final["full-size"].aligned
         gains = []
         for name in ("reward", *aligned.judges):
             if name in aligned.gains:
@@ -134,10 +140,16 @@ class Result:
                 gains.append(f"{name} {mean} ({bounds})")
         return f"At {size.width}x{size.height} pixels, the gains are: {', '.join(gains) or 'not measured'}."
 
-    def list_full_size_pairs(self) -> Sequence[tuple[Sample, Sample]]:
-        """Return samples of the base model and of the exported round at `evaluation.full_size`, if there are any."""
-        store = open_evaluation_store(RunPaths(self.folder).full_size, self.base[0].guidance_scale)
-        return pair_samples(store.list_samples(0), store.list_samples(self.exported.round), MAX_PAIRS)
+    @property
+    def other_prompts_message(self) -> str | None:
+        """The findings on `evaluation.other_prompts`, once they have been evaluated."""
+        pair = self.final.get("other-prompts")
+        return describe_other_prompts(History.from_pair(self.config, pair), pair.round) if pair else None
+
+    def list_final_pairs(self, part: FinalPart, max_pairs: int = MAX_PAIRS) -> Sequence[tuple[Sample, Sample]]:
+        """Return samples of the base model and of the exported round from a part of the final evaluation, if any."""
+        store = open_evaluation_store(RunPaths(self.folder).final / part, self.base[0].guidance_scale)
+        return pair_samples(store.list_samples(0), store.list_samples(self.exported.round), max_pairs)
 
     @property
     def warnings(self) -> list[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
@@ -24,8 +24,10 @@ from .captions import (
     SHAPES,
     SIZES,
     Caption,
+    parse_caption,
     random_caption,
     random_rich_caption,
+    try_parse,
 )
 from .edits import EDIT_KINDS, judge_edit, random_edit
 from .scenes import render
@@ -103,6 +105,19 @@ def edits(source: str) -> Iterator[Prompt]:
     """
     kind, count, rng = _parse_source("shapes-edit", source, _MAX_EDITS)
     return _generate_edits(kind, count, rng)
+
+
+def list_other_kinds(prompts: Sequence[Prompt], modality: str, count: int) -> list[Prompt]:
+    """Return about `count` captions, or prompts of language tasks, of the kinds that none of `prompts` has."""
+    if modality == "text":
+        generate = texts
+        used = {prompt.metadata.get("task") for prompt in prompts}
+        kinds = [task for task in TASKS if task not in used]
+    else:
+        generate = captions
+        used = {caption.kind for prompt in prompts if (caption := try_parse(parse_caption, prompt.text))}
+        kinds = [kind for kind in ("single", "count", "relation") if kind not in used]
+    return [prompt for kind in kinds for prompt in generate(f"{kind}/{count // len(kinds)}")]
 
 
 def _parse_source(name: str, source: str, limits: Mapping[str, int]) -> tuple[str, int, np.random.Generator]:

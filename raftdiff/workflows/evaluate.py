@@ -16,7 +16,10 @@ from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Evaluation
 from raftdiff.data.prompts import serialize_source
-from raftdiff.loop.evaluation import evaluate_policy, evaluate_run
+from raftdiff.functional.history import History
+from raftdiff.functional.verdict import Verdict, judge_model
+from raftdiff.loop.checkpointing import load_export_adapter
+from raftdiff.loop.final_evaluation import repeat_final_evaluation
 from raftdiff.loop.fingerprints import check_same_examples, check_same_initial_lora
 from raftdiff.loop.initial_lora import restore_initial_lora
 from raftdiff.loop.references import restore_baseline
@@ -24,8 +27,9 @@ from raftdiff.loop.run import Run
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.sharding import is_sharded
 from raftdiff.runtime.torch_state import default_torch_state
+from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.files import verify_manifest
-from raftdiff.storage.metrics import is_finished
+from raftdiff.storage.metrics import is_finished, read_finished_reports
 
 from .progress import DisplayFactory, create_logging_display
 from .runs import RunLike
@@ -47,6 +51,8 @@ class LoraEvaluation:
     """The base model at each guidance scale."""
     aligned: Sequence[Evaluation]
     """The LoRA at each guidance scale, with its `gains` over the base model."""
+    verdict: Verdict
+    """The verdict. With the run's own settings, it is that of the run."""
     overlap_warning: str | None
     """A warning if the run was trained on some of the prompts."""
 
@@ -80,9 +86,9 @@ def evaluate_lora(
         strength: the factor that multiplies the LoRA's update; 0 is the base model.
         model: another checkpoint to use the LoRA on, such as a distilled one or a fine-tune.
         pipeline: the run's loaded base model, or a pair of a language model and its tokenizer. It is left unchanged.
-        prompts: a list, a file, or a source such as `shapes:bare/24`. The run's own evaluation prompts were used to
-            choose the exported round, so gains on them are slightly optimistic.
-        seeds_per_prompt: number of samples for each prompt.
+        prompts: a list, a file, or a source such as `shapes:bare/24`. No other prompts are evaluated then.
+        seeds_per_prompt: a fixed number of samples for each prompt. By default, more are taken while the gain is not
+            clear, as in the final evaluation of a run.
         guidance_scales: the guidance scales to evaluate at.
         num_inference_steps: number of denoising steps.
         height: image height in pixels.
@@ -92,7 +98,7 @@ def evaluate_lora(
         make_display: creates the progress display. Pass `raftdiff.create_display` for progress bars.
 
     Returns:
-        The evaluations of both models.
+        The evaluations of both models, and the verdict.
 
     Raises:
         ConfigError: an argument is invalid.
@@ -114,6 +120,8 @@ def evaluate_lora(
             evaluation={
                 "prompts": None if prompts is None else serialize_source(prompts),
                 "seeds_per_prompt": seeds_per_prompt,
+                "max_final_seeds": seeds_per_prompt,
+                "other_prompts": None if prompts is None else [],
                 "guidance_scales": guidance_scales,
             },
             sampling={
@@ -122,23 +130,38 @@ def evaluate_lora(
             },
             model={"height": height, "width": width},
         )
+        history = History.from_reports(saved.config, read_finished_reports(saved.config.folder))
+        num_candidates = max(1, len(history.rounds)) if prompts is None else 1
+        if prompts is not None:
+            config = _unset(config, "num_interim_prompts")
+        if height or width:
+            config = _unset(config, "full_size")
         with make_display(config) as display:
             loaded_run = build(
                 config, pipeline=saved.pipeline, rewards=rewards, allow_code=allow_code, trains=False, display=display
             )
-            base, aligned = _evaluate(saved, loaded_run, round, strength)
+            _load_adapter(saved, loaded_run, round, strength)
+            final = repeat_final_evaluation(loaded_run, round, num_candidates)
     if prompts is not None:
         with suppress(DataError):  # the run's training prompts may not be on this machine
             training_prompts, _ = build_prompts(saved.config)
             loaded_run = replace(loaded_run, prompts=training_prompts)
-    warning = loaded_run.overlap_warning
-    return LoraEvaluation(config=config, round=round, base=base, aligned=aligned, overlap_warning=warning)
+    return LoraEvaluation(
+        config=config,
+        round=round,
+        base=final["held-out"].base,
+        aligned=final["held-out"].aligned,
+        verdict=judge_model(replace(history, config=config), final),
+        overlap_warning=loaded_run.overlap_warning,
+    )
 
 
-def _evaluate(
-    saved: SavedRun, run: Run, round: int, strength: float
-) -> tuple[Sequence[Evaluation], Sequence[Evaluation]]:
-    """Verify the model of a run, load the adapter of a round, and evaluate with and without it."""
+def _unset(config: RunConfig, evaluation_setting: str) -> RunConfig:
+    return config.model_copy(update={"evaluation": config.evaluation.model_copy(update={evaluation_setting: None})})
+
+
+def _load_adapter(saved: SavedRun, run: Run, round: int, strength: float) -> None:
+    """Verify the model of a run, and load the adapter of a round and the baselines of its rewards."""
     from raftdiff.pipelines.lora.apply import scale_lora
     from raftdiff.pipelines.lora.lora import Lora
     from raftdiff.pipelines.lora.read import read_lora
@@ -150,14 +173,14 @@ def _evaluate(
     if not is_sharded(policy.denoiser):
         with run.offloading, policy.adapter.disabled():
             saved.verify(policy.pipeline)
+    for reward in run.reference_rewards:
+        restore_baseline(reward, saved.config.folder)
     if not isinstance(policy.adapter, Lora):
         if strength != 1 or saved.is_other_model:
             raise ConfigError("adapter.method: full trains no LoRA, so it has no strength and fits no other model")
-        return evaluate_run(run, round)
+        policy.load_adapter(load_export_adapter(CheckpointManager(saved.config.paths.checkpoints).load(round)))
+        return
 
     # A run that is not finished has not exported its best round yet.
     lora = (saved if is_finished(saved.config.folder) else replace(saved, round=round)).find_lora()
     policy.adapter.load_weights(scale_lora(policy.pipeline, read_lora(lora, policy.pipeline), strength))
-    for reward in run.reference_rewards:
-        restore_baseline(reward, saved.config.folder)
-    return evaluate_policy(run, round)

@@ -9,11 +9,13 @@ import numpy as np
 import pytest
 import torch
 
-from benchmarks.error_rates import SCORES, measure_rates
+from benchmarks.error_rates import SCORES, Case, measure_rates
 from raftdiff.assembly.resolve import resolve
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError
-from raftdiff.functional.verdict import Verdict, compute_run_verdict, list_best_rounds
+from raftdiff.core.types import BlindTest
+from raftdiff.functional.faults import choose_rollback_round
+from raftdiff.functional.verdict import Verdict, compute_run_verdict
 from support.simulated_runs import SimulatedRun
 
 # ------------------------------------------------------------------------------------------------ did it change?
@@ -140,7 +142,6 @@ def test_gain_of_a_truncated_round_is_named_if_another_is_exported():
     assert verdict.round == 1
     assert "+2" in verdict.advice
     assert "sampling.max_new_tokens" in verdict.advice
-    assert "found nothing" not in verdict.advice
 
 
 @pytest.mark.parametrize(("entropy", "kind"), [(0.1, "healthy"), (1.7, "healthy"), (3.0, "broken")])
@@ -165,18 +166,10 @@ def test_high_prediction_norm_is_a_caution_and_then_an_alarm(norm, kind, is_name
     assert ("prediction norm" in verdict.message) == is_named
 
 
-@pytest.mark.parametrize(("old_rounds", "kind"), [((0,), "healthy"), ((0, 1), "broken")])
-def test_norm_of_the_velocity_is_not_compared_with_that_of_the_raw_output(old_rounds, kind):
-    run = SimulatedRun().add(clip=0).add(clip=2, norm=1.4)
-    for round in old_rounds:
-        del run.reports[round].evaluations[0].statistics["velocity_norm"]
-    assert run.verdict.kind == kind
-
-
 # ------------------------------------------------------------------------------------------------ did it improve?
 
 
-@pytest.mark.parametrize(("gain", "kind"), [(1.6, "healthy"), (0.1, "unimproved"), (-1.6, "unimproved")])
+@pytest.mark.parametrize(("gain", "kind"), [(1.6, "healthy"), (0.1, "inconclusive"), (-1.6, "unimproved")])
 def test_only_significant_gain_is_healthy(gain, kind):
     verdict = SimulatedRun().add(clip=0).add(clip=gain).verdict
     assert verdict.kind == kind
@@ -188,7 +181,7 @@ def test_run_is_worth_continuing_unless_a_useful_gain_is_excluded(noise, is_too_
     run = SimulatedRun()
     score_N = run.draw_scores(0)
     run.add(clip=score_N).add(clip=score_N + run.draw_scores(0, noise))
-    assert run.verdict.kind == "unimproved"
+    assert run.verdict.kind == ("inconclusive" if is_too_early else "unimproved")
     assert ("--rounds 4" in run.verdict.advice) == is_too_early
 
 
@@ -207,15 +200,33 @@ def test_gain_in_a_fitted_head_is_no_evidence(options, judges, kind):
     assert ("Vote tab" in run.verdict.advice) == (kind == "inconclusive")
 
 
-def test_random_votes_find_nothing():
-    verdict = SimulatedRun({}).add(right_pairs=(8, 16)).add(right_pairs=(9, 16)).verdict
-    assert verdict.kind == "unimproved"
-    assert "56%" in verdict.message
+@pytest.mark.parametrize(
+    ("outcome", "round", "kind", "start"),
+    [
+        ("better", 1, "healthy", "Use this LoRA, because you preferred"),
+        ("worse", 1, "unimproved", "Do not use"),
+        ("open", 1, "inconclusive", "Judge"),
+        ("better", 2, "inconclusive", "Judge"),
+    ],
+)
+def test_blind_votes_on_the_exported_round_decide(outcome, round, kind, start):
+    run = SimulatedRun({"preference": 1.0}).add(preference=0).add(preference=3)
+    verdict = compute_run_verdict(run.config, run.reports, BlindTest(round=round, wins=18, losses=0, outcome=outcome))
+    assert verdict.kind == kind
+    assert verdict.summary.startswith(start)
+    assert ("Vote blind" in verdict.advice) == (kind == "inconclusive")
+
+
+@pytest.mark.parametrize(("right", "count", "kind"), [(13, 25, "inconclusive"), (208, 400, "unimproved")])
+def test_only_many_random_votes_rule_out_a_gain(right, count, kind):
+    verdict = SimulatedRun({}).add(right_pairs=(0, count)).add(right_pairs=(right, count)).verdict
+    assert verdict.kind == kind
+    assert "52%" in verdict.message
 
 
 def test_reward_outranks_pairs_as_objective():
     run = SimulatedRun().add(clip=0, right_pairs=(15, 30)).add(clip=0, right_pairs=(30, 30))
-    assert run.verdict.kind == "unimproved"
+    assert run.verdict.kind == "inconclusive"
 
 
 @pytest.mark.parametrize("prompts", [2, 5])
@@ -264,18 +275,36 @@ def test_noise_is_rarely_significant_on_two_prompts():
 
 @pytest.mark.integration
 @pytest.mark.parametrize("scores", SCORES)
-@pytest.mark.parametrize("prompts", [2, 6, 24])
-def test_unchanged_distribution_is_rarely_called_improved(scores, prompts):
-    assert max(measure_rates(scores, prompts, 0.0, runs=100, round_counts=(1, 4))) <= 0.05
+@pytest.mark.parametrize(("prompts", "rounds", "spread"), [(6, 1, 0.0), (24, 4, 0.2)])
+def test_run_without_a_gain_is_rarely_healthy(scores, prompts, rounds, spread):
+    assert measure_rates(Case(scores, spread=spread, rounds=rounds), prompts, runs=100).healthy <= 0.05
 
 
 @pytest.mark.integration
-def test_gain_of_the_demo_is_always_found():
-    assert measure_rates("normal", 48, 1.6, runs=20, round_counts=(1, 8)) == [1.0, 1.0]
+def test_small_gain_is_usually_found():
+    assert measure_rates(Case(gain=0.2), 48, runs=60).healthy >= 0.75
 
 
 @pytest.mark.integration
-def test_exported_interval_widens_with_candidate_rounds():
+def test_clear_gain_is_found_at_the_first_look():
+    rates = measure_rates(Case(gain=1.6), 48, runs=10)
+    assert (rates.healthy, rates.seeds_per_prompt) == (1, 2)
+
+
+@pytest.mark.integration
+def test_choosing_the_best_of_equal_rounds_does_not_inflate_the_gain():
+    assert measure_rates(Case(gain=0.5), 48, runs=100).reported_gain == pytest.approx(0.5, abs=0.04)
+
+
+def test_final_evaluation_overrules_the_interim_ones():
+    run = SimulatedRun().add(clip=0).add(clip=2).add(clip=1)
+    run.finish("held-out", SimulatedRun(seeds=4).add(clip=0).add(clip=-1))
+    assert (run.verdict.kind, run.verdict.round) == ("unimproved", 1)
+    assert run.exported.gains["clip"].mean == pytest.approx(-1)
+
+
+@pytest.mark.integration
+def test_interval_without_final_evaluation_widens_with_candidate_rounds():
     run = SimulatedRun(prompts=48).add(clip=0).add(clip=2)
     alone = run.exported.gains["reward"]
     for _ in range(7):
@@ -334,6 +363,32 @@ def test_small_fall_of_a_held_out_reward_is_offset_only_by_a_rising_one(other, k
     assert "Worse: oracle" in run.verdict.message
 
 
+def test_accepted_loss_is_a_trade_off():
+    assert (
+        '`evaluation.accepted_losses: ["oracle"]`'
+        in SimulatedRun().add(clip=0, oracle=0).add(clip=2, oracle=-2).verdict.advice
+    )
+    verdict = SimulatedRun(accepted_losses=["oracle"]).add(clip=0, oracle=0).add(clip=2, oracle=-2).verdict
+    assert verdict.summary == "Use this LoRA if you accept the trade-off: clip got better; oracle got worse."
+
+
+@pytest.mark.parametrize(
+    ("scores", "norm", "end", "clause"),
+    [
+        ({"oracle": -2}, 1.0, "; on other kinds of prompts, oracle got worse.", "worse in oracle"),
+        ({"oracle": 0}, 1.0, ".", "no loss in oracle"),
+        ({}, 2.0, "; on other kinds of prompts, its samples are broken.", "prediction norm"),
+        ({}, 1.0, ".", "no reward can judge"),
+    ],
+)
+def test_loss_on_other_prompts_is_named_but_is_no_veto(scores, norm, end, clause):
+    other = SimulatedRun({}).add(**dict.fromkeys(scores, 0)).add(norm=norm, **scores)
+    verdict = SimulatedRun().add(clip=0).add(clip=2).finish("other-prompts", other).verdict
+    assert verdict.kind == "healthy"
+    assert verdict.summary == f"Use this LoRA: clip got better{end}"
+    assert clause in verdict.message
+
+
 def test_falling_with_the_objective_is_no_over_optimization():
     assert SimulatedRun().add(clip=0, oracle=0).add(clip=-2, oracle=-2).verdict.kind == "unimproved"
 
@@ -364,9 +419,7 @@ OTHER_OUTCOMES = {
 def judge_at_full_size(other: SimulatedRun) -> Verdict:
     """Judge a run that gains in round 1, and has the two evaluations of `other` at its full size."""
     run = SimulatedRun(full_size={"height": 768, "width": 1024})
-    *earlier, last = run.add(clip=0, oracle=0).add(clip=2, oracle=0).add(clip=1, oracle=0).reports
-    full_size = tuple(report.evaluations[0] for report in other.reports)
-    return compute_run_verdict(run.config, [*earlier, replace(last, full_size=full_size)])
+    return run.add(clip=0, oracle=0).add(clip=2, oracle=0).add(clip=1, oracle=0).finish("full-size", other).verdict
 
 
 @pytest.mark.parametrize(
@@ -466,7 +519,7 @@ def test_advice_for_unchanged_round_accounts_for_the_others(norm, advice):
 @pytest.mark.integration
 def test_run_goes_back_only_to_a_sound_round_above_the_base_model():
     run = SimulatedRun().add(clip=0).add(clip=-1).add(clip=3, norm=2).add(clip=2).add(clip=1)
-    assert list_best_rounds(run.history) == [0, 0, 0, 3, 3]
+    assert [choose_rollback_round(run.history.until(round)) for round in range(5)] == [0, 0, 0, 3, 3]
 
 
 @pytest.mark.parametrize(
@@ -498,16 +551,16 @@ def test_trend_accounts_for_uncertainty(weight, means, patience, trend):
         (2, 0, "Use this LoRA:", "taste got better; clip did not clearly change."),
         (3, -0.8, "Use this LoRA if", "taste got better; clip got worse."),
         (5, -2, "Do not use", "taste got better; clip got worse."),
-        (0, 0, "Do not rely", "taste and clip did not clearly change."),
+        (0, 0, "Judge this LoRA", "taste and clip did not clearly change."),
         (-2, 0, "Do not use", "taste got worse; clip did not clearly change."),
     ],
 )
-def test_summary_says_whether_to_use_the_model_and_what_changed(taste, clip, start, changes):
+def test_summary_has_a_recommendation_and_the_changes(taste, clip, start, changes):
     run = SimulatedRun({"taste": 1.0, "clip": 1.0}).add(taste=0, clip=0).add(taste=taste, clip=clip)
     assert run.verdict.summary.startswith(start)
     assert run.verdict.summary.partition(": ")[2] == changes
 
 
-def test_summary_says_that_a_reward_with_a_negative_weight_fell():
+def test_summary_reports_a_lower_penalty_as_intended():
     run = SimulatedRun({"brightness": -1.0}).add(brightness=0).add(brightness=-2)
     assert compute_run_verdict(run.config, run.reports).summary == "Use this LoRA: brightness fell as intended."

@@ -242,7 +242,7 @@ def test_default_recipe_matches_single_process(tmp_path, request, sharded):
     run_distributed(lambda: run_rounds(make_pipeline_run(config)))
     together = read_metrics(config.folder / "metrics.jsonl")[1]
     assert together.training == pytest.approx(alone.training, rel=0.01)
-    assert len(together.full_size) == 2
+    assert "full-size" in together.final
 
 
 @pytest.mark.integration

@@ -88,7 +88,8 @@ STAGES = {
 def list_figures(result: Result) -> dict[str, float]:
     last = result.reports[-1]
     figures = {name: value for name, value in flatten_metrics(last).items() if name.startswith(("train/", "held-out/"))}
-    return figures | {f"full size/{index}": one.metrics["redness"].mean for index, one in enumerate(last.full_size)}
+    final = [one for pair in last.final.values() for one in (*pair.base, *pair.aligned)]
+    return figures | {f"final/{index}": one.metrics["redness"].mean for index, one in enumerate(final)}
 
 
 @pytest.fixture(scope="module")

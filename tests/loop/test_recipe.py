@@ -394,7 +394,7 @@ def test_command_does_not_offer_to_load_a_lora_that_gained_nothing(tmp_path, cap
 def test_exported_round_is_evaluated_at_the_full_size(tmp_path, plain_run):
     config = configure(tmp_path, evaluation={"full_size": {"height": 32, "width": 48}})
     result = run_rounds(make_pipeline_run(config))
-    base, aligned = result.reports[-1].full_size
+    [base], [aligned] = result.final["full-size"].base, result.final["full-size"].aligned
     assert aligned.per_sample["prediction_norm"] != base.per_sample["prediction_norm"]
     assert base.per_sample["redness"] != result.base[0].per_sample["redness"]
     assert {sample.size for pair in result.list_full_size_pairs() for sample in pair} == {(32, 48)}

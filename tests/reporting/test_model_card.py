@@ -14,7 +14,7 @@ from PIL import Image
 
 from raftdiff.config.schema import RewardConfig, RunConfig
 from raftdiff.core.types import Evaluation, Interval, Prompt, RoundReport, Sample
-from raftdiff.functional.verdict import Verdict, get_export_evaluations
+from raftdiff.functional.verdict import Verdict, collect_evidence
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.model_card import build_provenance, escape_markdown, write_model_card
 from raftdiff.reporting.report import redact_settings
@@ -57,9 +57,9 @@ def render_card_text(
     before: Sequence[Sample] = (),
 ) -> str:
     config = config or RunConfig(name="my-lora", model={"path": "me/model"})
-    aligned = get_export_evaluations(config, REPORTS, verdict.round)
+    final = collect_evidence(config, REPORTS)
     load_snippet = f"pipe.load_lora_weights('{config.folder / 'lora'}')"
-    result = Result(config=config, reports=tuple(REPORTS), verdict=verdict, aligned=aligned, load_snippet=load_snippet)
+    result = Result(config=config, reports=tuple(REPORTS), verdict=verdict, final=final, load_snippet=load_snippet)
     write_model_card(folder, result, before or make_samples(texts, 40, side), before or make_samples(texts, 200, side))
     return (folder / "README.md").read_text(encoding="utf-8")
 

@@ -19,7 +19,17 @@ from rich.console import Console
 
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError, StorageError
-from raftdiff.core.types import Group, Interval, Phase, Prompt, RoundReport, Sample, ScoredSample, StageCost
+from raftdiff.core.types import (
+    Group,
+    Interval,
+    PairedEvaluation,
+    Phase,
+    Prompt,
+    RoundReport,
+    Sample,
+    ScoredSample,
+    StageCost,
+)
 from raftdiff.functional.verdict import Verdict
 from raftdiff.reporting.charts import Curve, draw_chart
 from raftdiff.reporting.formatting import MISSING_VALUE, format_duration, format_interval
@@ -306,7 +316,10 @@ def render_report_html(
         evaluation={"seeds_per_prompt": 1},
     )
     aligned = reports[verdict.round].evaluations
-    result = Result(config=config, reports=tuple(reports), verdict=verdict, aligned=aligned, load_snippet=load_snippet)
+    pair = PairedEvaluation(round=verdict.round, seeds_per_prompt=1, base=reports[0].evaluations, aligned=aligned)
+    result = Result(
+        config=config, reports=tuple(reports), verdict=verdict, final={"held-out": pair}, load_snippet=load_snippet
+    )
     assert write_report(result, groups, before, after) == folder / "report.html"
     return (folder / "report.html").read_text(encoding="utf-8")
 

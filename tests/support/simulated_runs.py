@@ -10,12 +10,21 @@ import numpy as np
 import torch
 
 from raftdiff.config.schema import RunConfig
-from raftdiff.core.types import Completion, Evaluation, Interval, Prompt, RoundReport, Sample
+from raftdiff.core.types import (
+    Completion,
+    Evaluation,
+    FinalPart,
+    Interval,
+    PairedEvaluation,
+    Prompt,
+    RoundReport,
+    Sample,
+)
 from raftdiff.functional.diversity import compute_diversity, compute_signature, group_by_prompt
 from raftdiff.functional.evaluation import HELD_OUT_PAIRS, compute_statistics, summarize_evaluation
 from raftdiff.functional.history import History
 from raftdiff.functional.preferences import pairwise_accuracy
-from raftdiff.functional.verdict import Verdict, compute_run_verdict, get_export_evaluations
+from raftdiff.functional.verdict import Verdict, collect_evidence, compute_run_verdict
 
 
 class SimulatedRun:
@@ -101,9 +110,20 @@ class SimulatedRun:
         return compute_run_verdict(self.config, self.reports)
 
     @property
+    def pair(self) -> PairedEvaluation:
+        """The base model and round 1, as a part of another run's final evaluation."""
+        base, aligned = (report.evaluations for report in self.reports)
+        return PairedEvaluation(round=1, seeds_per_prompt=self.history.seeds_per_prompt, base=base, aligned=aligned)
+
+    def finish(self, part: FinalPart, other: SimulatedRun) -> SimulatedRun:
+        """Take the two evaluations of `other` as a part of the final evaluation."""
+        self.reports[-1] = replace(self.reports[-1], final={part: other.pair})
+        return self
+
+    @property
     def history(self) -> History:
         return History.from_reports(self.config, self.reports)
 
     @property
     def exported(self) -> Evaluation:
-        return get_export_evaluations(self.config, self.reports, self.verdict.round)[0]
+        return collect_evidence(self.config, self.reports)["held-out"].aligned[0]

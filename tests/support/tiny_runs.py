@@ -178,7 +178,7 @@ def make_tiny_config(output: Path, **settings: Any) -> RunConfig:
         "rewards": [{"name": "redness"}],
         "sampling": {"samples_per_prompt": 2, "batch_size": 4, "num_inference_steps": 2, "guidance_scale": 1.0},
         "training": {"learning_rate": 0.1, "batch_size": 2, "steps": 3},
-        "evaluation": {"seeds_per_prompt": 1},
+        "evaluation": {"seeds_per_prompt": 1, "other_prompts": []},
         "tracker": "none",
     }
     for name, value in settings.items():

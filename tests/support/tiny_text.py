@@ -150,7 +150,7 @@ def make_text_config(output: Path, **settings: Any) -> RunConfig:
         "combine": "sum",
         "sampling": {"samples_per_prompt": 4, "batch_size": 8, "max_new_tokens": 6},
         "training": {"learning_rate": 0.05, "batch_size": 4, "steps": 3},
-        "evaluation": {"seeds_per_prompt": 2},
+        "evaluation": {"seeds_per_prompt": 2, "other_prompts": []},
         "tracker": "none",
     }
     for name, value in settings.items():

@@ -1,0 +1,196 @@
+"""The final evaluation of the exported round (docs/troubleshooting.md#the-final-evaluation).
+
+Each part stores its samples and scores in its own folder, and is published when it is complete. So an interrupted run
+repeats at most one batch. All processes must call these functions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from raftdiff.config.schema import ImageSize
+from raftdiff.core.errors import ScoringError, truncate
+from raftdiff.core.references import ReferenceReward
+from raftdiff.core.reward import WeightedReward
+from raftdiff.core.types import Evaluation, FinalPart, PairedEvaluation, RoundReport, Sample
+from raftdiff.functional.sequential_test import choose_next_look, needs_fresh_seeds
+from raftdiff.functional.verdict import collect_evidence, correct_for_choice
+
+from . import sampling, scoring, time_limit
+from .budget import count_full_size_ratio, count_look_samples, count_other_prompt_seeds
+from .checkpointing import load_export_adapter, restore_trainer
+from .evaluation import add_side_metrics, evaluate_all_scales, evaluate_last_round, open_scratch_session
+from .publishing import republish_round
+from .references import set_baselines
+from .run import Run, Session
+
+FRESH_SEED_OFFSET = 2**33
+
+
+def complete_last_report(session: Session, reports: list[RoundReport]) -> None:
+    """Add the evaluations that are due only at the end of a run to its last report, in place."""
+    if not reports[-1].evaluations:  # the round was not known to be the last one when it was published
+        reports[-1] = evaluate_last_round(session, reports)
+    evidence = collect_evidence(session.config, reports)
+    adapter = load_export_adapter(session.checkpoints.load(evidence["held-out"].round))
+    session.run.policy.load_adapter(adapter)
+    for part, pair in _evaluate_missing_parts(session, reports, evidence):
+        last = reports[-1]
+        reports[-1] = replace(last, final={**last.final, part: pair}, costs=(*last.costs, *session.collect_costs()))
+        restore_trainer(session, session.checkpoints.load(last.round))  # whose checkpoint is written again
+        republish_round(session, reports[-1], reports[:-1])
+        session.run.policy.load_adapter(adapter)
+
+
+def _evaluate_missing_parts(
+    session: Session, reports: Sequence[RoundReport], evidence: Mapping[FinalPart, PairedEvaluation]
+) -> Iterator[tuple[FinalPart, PairedEvaluation]]:
+    """Yield each new part. Further looks come last, because they take only the time that a limit leaves."""
+    run = session.run
+    num_prompts = len(run.held_out)
+    latest = evidence["held-out"]
+    num_stored = latest.seeds_per_prompt if latest is reports[-1].final.get("held-out") else 0
+    if not num_stored and needs_fresh_seeds(run.config, num_prompts, latest.num_candidates):
+        num_stored = latest.seeds_per_prompt
+        latest = _keep_side_metrics(_take_look(session, latest.round, num_stored), latest)
+        yield "held-out", latest
+    yield from _evaluate_other_uses(session, latest.round, skip=list(evidence))
+
+    while num_seeds := choose_next_look(run.config, num_prompts, latest):
+        num_samples = count_look_samples(run.config, num_prompts, num_seeds - num_stored)
+        if time_limit.get_seconds_left_after(run, reports, num_samples) < 0:
+            run.display.log(f"the gain is not clear, but the time is up; measure it further with {run.resume_hint}")
+            return
+        num_stored = num_seeds
+        latest = _keep_side_metrics(_take_look(session, latest.round, num_seeds), latest)
+        yield "held-out", latest
+
+
+def repeat_final_evaluation(run: Run, round: int, num_candidates: int) -> dict[FinalPart, PairedEvaluation]:
+    """Evaluate the policy as a run evaluates its result, on the same seeds, but without writing to its folder.
+
+    Args:
+        run: the run, with the adapter to evaluate in its policy.
+        round: the round of that adapter.
+        num_candidates: the number of rounds that the run has evaluated on these prompts.
+    """
+    config = run.config
+    with open_scratch_session(run) as session:
+        set_baselines(session)
+        if needs_fresh_seeds(config, len(run.held_out), num_candidates):
+            latest = _take_look(session, round, config.evaluation.seeds_per_prompt)
+        else:
+            latest = replace(_evaluate_both_models(session, round), num_candidates=num_candidates)
+        while num_seeds := choose_next_look(config, len(run.held_out), latest):
+            latest = _take_look(session, round, num_seeds)
+        with run.policy.reference():
+            base = add_side_metrics(session, 0, latest.base)
+        latest = replace(latest, base=base, aligned=add_side_metrics(session, round, latest.aligned))
+        return {"held-out": correct_for_choice(config, latest), **dict(_evaluate_other_uses(session, round))}
+
+
+# -- the parts --------------------------------------------------------------------------------------------------------
+
+
+def _take_look(session: Session, round: int, num_seeds: int) -> PairedEvaluation:
+    """Evaluate all held-out prompts on fresh seeds, which include those of the earlier looks."""
+    reason = ", because its gain is not clear yet" if num_seeds > session.config.evaluation.seeds_per_prompt else ""
+    session.run.display.log(f"evaluating round {round} on {num_seeds * len(session.run.held_out)} fresh seeds{reason}")
+    return _evaluate_both_models(_open_part(session, session.run, "held-out", num_seeds), round)
+
+
+def _keep_side_metrics(new: PairedEvaluation, old: PairedEvaluation) -> PairedEvaluation:
+    """Copy the results of `add_side_metrics`, which do not depend on the seeds."""
+
+    def merge(evaluations: Sequence[Evaluation], source: Evaluation) -> tuple[Evaluation, ...]:
+        first, *others = evaluations
+        metrics = {name: value for name, value in source.metrics.items() if name not in source.per_sample}
+        gains = {name: value for name, value in source.gains.items() if name in metrics}
+        return replace(first, metrics={**first.metrics, **metrics}, gains={**first.gains, **gains}), *others
+
+    return replace(new, base=merge(new.base, old.base[0]), aligned=merge(new.aligned, old.aligned[0]))
+
+
+def _evaluate_other_uses(
+    session: Session, round: int, skip: Sequence[FinalPart] = ()
+) -> Iterator[tuple[FinalPart, PairedEvaluation]]:
+    if "other-prompts" not in skip and (pair := _evaluate_other_prompts(session, round)):
+        yield "other-prompts", pair
+    if "full-size" not in skip and (pair := _evaluate_full_size(session, round)):
+        yield "full-size", pair
+
+
+def _evaluate_full_size(session: Session, round: int) -> PairedEvaluation | None:
+    config = session.config
+    size = config.evaluation.full_size
+    if size is None:
+        return None
+    session.run.display.log(f"evaluating round {round} at {size.width}x{size.height} pixels")
+    batch_size = int(config.sampling.batch_size / count_full_size_ratio(config))  # as many pixels as in training
+    changes = {"sizes": [ImageSize(height=size.height, width=size.width)], "batch_size": max(1, batch_size)}
+    resized = config.model_copy(update={"sampling": config.sampling.model_copy(update=changes)})
+    return _evaluate_both_models(_open_part(session, replace(session.run, config=resized), "full-size", 1), round)
+
+
+def _evaluate_other_prompts(session: Session, round: int) -> PairedEvaluation | None:
+    """Evaluate with the rewards that can score the base model's samples. None if there is no valid one."""
+    if not session.run.other_prompts:
+        return None
+    run = replace(session.run, held_out=session.run.other_prompts, cache=None)
+    run.display.log(f"evaluating round {round} on {len(run.held_out)} prompts of other kinds")
+    num_seeds = count_other_prompt_seeds(run.config)
+    part = _open_part(session, run, "other-prompts", num_seeds)
+    jobs = sampling.make_held_out_jobs(part.config, run.held_out)
+    with part.stage(0, "evaluate", len(jobs) * (1 + len(run.rewards) + len(run.held_out_rewards))):
+        store = part.open_evaluation_store()
+        with run.policy.reference():
+            samples = sampling.run_jobs(run, jobs, store, 0, stop=part.stop, guidance_scale=part.guidance_scales[0])
+        if all(sample.invalid_reason for sample in samples):
+            run.display.log("the base model has no valid sample for these prompts, so they are left out")
+            return None
+        rewards = [weighted for weighted in run.rewards if _can_judge(part, weighted, samples)]
+        judges = [weighted for weighted in run.held_out_rewards if _can_judge(part, weighted, samples)]
+    # From here on, a sample that cannot be scored counts against the model, and does not end the run.
+    lenient = run.config.model_copy(update={"max_failed": 1.0})
+    run = replace(run, config=lenient, rewards=rewards, held_out_rewards=judges)
+    return _evaluate_both_models(_open_part(session, run, "other-prompts", num_seeds), round)
+
+
+def _can_judge(session: Session, weighted: WeightedReward, samples: Sequence[Sample]) -> bool:
+    """Score the base model's samples. A user's reward may know only the prompts of the run, without declaring it."""
+    reward = weighted.reward
+    if isinstance(reward, ReferenceReward):  # other prompts need not resemble the examples
+        return False
+    store = session.open_evaluation_store()
+    try:
+        values = scoring.compute_reward_values(session.run, samples, [weighted], store, 0, stop=session.stop)
+    except ScoringError as error:
+        cause = truncate(repr(error.__cause__)) if error.__cause__ else "no scores"
+        session.run.display.log(f"reward {reward.name!r} cannot judge these prompts ({cause})")
+        return False
+    return not values[reward.name].isnan().all()
+
+
+def _open_part(session: Session, run: Run, part: FinalPart, num_seeds: int) -> Session:
+    """Return a session of `run` on fresh seeds, in the folder of a part. Only `held-out` takes all guidance scales."""
+    config = run.config
+    scales = session.guidance_scales if part == "held-out" else session.guidance_scales[:1]
+    evaluation = {"seeds_per_prompt": num_seeds, "num_interim_prompts": None, "guidance_scales": scales}
+    changes = {
+        "output": str(session.paths.final),
+        "name": part,
+        "seed": config.seed + FRESH_SEED_OFFSET,
+        "evaluation": config.evaluation.model_copy(update=evaluation),
+    }
+    opened = Session(replace(run, config=config.model_copy(update=changes)), session.stop)
+    opened.cost_tracker = session.cost_tracker
+    return opened
+
+
+def _evaluate_both_models(session: Session, round: int) -> PairedEvaluation:
+    with session.run.policy.reference():
+        base = evaluate_all_scales(session, 0)
+    aligned = evaluate_all_scales(session, round, base)
+    num_seeds = session.config.evaluation.seeds_per_prompt
+    return PairedEvaluation(round=round, seeds_per_prompt=num_seeds, base=base, aligned=aligned)

@@ -1,0 +1,183 @@
+"""The final evaluation of real runs: its seeds, its looks, other prompts, and what it costs."""
+
+from __future__ import annotations
+
+import weakref
+import zlib
+from collections.abc import Callable
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftdiff.assembly.checks import InputCounts, build_algorithm
+from raftdiff.assembly.prompts import build_other_prompts, build_prompts
+from raftdiff.assembly.resolve import resolve
+from raftdiff.config.loading import load_preset
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.errors import ConfigError
+from raftdiff.core.types import Prompt
+from raftdiff.loop import time_limit
+from raftdiff.loop.rounds import run_rounds
+from raftdiff.loop.run import Run, open_session
+from raftdiff.planning.static_plan import build_static_plan
+from raftdiff.reward_models.function import FunctionReward
+from raftdiff.storage.samples import open_evaluation_store
+from raftdiff.workflows.evaluate import evaluate_lora
+from support.tiny_runs import (
+    RecordingDisplay,
+    Redness,
+    make_pipeline_run,
+    make_three_weights_run,
+    make_tiny_config,
+    make_tiny_pipeline,
+    redness,
+)
+
+PROMPTS = [f"prompt {index}" for index in range(8)]
+OTHER_PROMPTS = [f"other {index}" for index in range(6)]
+
+
+def noise(images: list[Any], prompts: list[str]) -> list[float]:
+    return [zlib.crc32(image.tobytes()) / 2**32 for image in images]
+
+
+def configure(output: Path, rounds: int = 2, **evaluation: Any) -> RunConfig:
+    evaluation = {"seeds_per_prompt": 2, **evaluation}
+    sampling = {"samples_per_prompt": 4, "batch_size": 16}
+    return make_tiny_config(
+        output, rounds=rounds, prompts={"source": PROMPTS}, sampling=sampling, evaluation=evaluation
+    )
+
+
+def make_run(config: RunConfig, reward: Callable = redness, **kwargs: Any) -> Run:
+    run = make_three_weights_run(config, reward=reward, **{"display": RecordingDisplay(), **kwargs})
+    return replace(run, other_prompts=[Prompt(text=text) for text in config.evaluation.other_prompts])
+
+
+def list_seeds(folder: Path, round: int) -> set[int]:
+    return {sample.seed for sample in open_evaluation_store(folder, 1.0).list_samples(round)}
+
+
+def test_chosen_round_is_judged_on_all_prompts_and_fresh_seeds(tmp_path):
+    result = run_rounds(make_run(configure(tmp_path, num_interim_prompts=4)))
+    interim_seeds = list_seeds(result.folder, result.verdict.round)
+    final_seeds = list_seeds(result.config.paths.final / "held-out", result.verdict.round)
+    assert (len(interim_seeds), len(final_seeds)) == (8, 16)
+    assert interim_seeds.isdisjoint(final_seeds)
+    assert result.aligned[0].gains["reward"].count == 8
+    assert result.verdict.kind == "healthy"
+
+
+@pytest.mark.parametrize(
+    ("rounds", "reward", "seeds"), [(1, redness, 2), (2, redness, 2), (1, noise, 7), (2, noise, 7)]
+)
+def test_only_an_open_answer_takes_more_seeds_and_the_plan_counts_them(tmp_path, rounds, reward, seeds):
+    run = make_run(configure(tmp_path, rounds, other_prompts=OTHER_PROMPTS), reward)
+    result = run_rounds(run)
+    assert result.final["held-out"].seeds_per_prompt == seeds
+    plan = build_static_plan(resolve(run.config), run.algorithm, counts=InputCounts(8, 8, 0, len(OTHER_PROMPTS)))
+    planned = plan.stages["evaluate"] + plan.stages["final"]
+    if reward is noise:
+        planned += plan.further_looks
+    costs = [cost for report in result.reports for cost in report.costs if cost.stage == "evaluate"]
+    assert sum(cost.passes for cost in costs) == planned.images  # this policy takes one pass for each
+
+
+def test_sdxl_preset_evaluates_432_to_912_images():
+    config = resolve(load_preset("sdxl-taste"))
+    plan = build_static_plan(config, build_algorithm(config), counts=InputCounts(288, 48, 0))
+    assert plan.stages["evaluate"].images + plan.stages["final"].images == 432
+    assert plan.further_looks.images == 480
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("num_stages", [1, 2, 5, 7, 9])
+def test_run_that_dies_in_the_final_evaluation_resumes(tmp_path, num_stages):
+    whole = run_rounds(make_run(configure(tmp_path / "whole", other_prompts=OTHER_PROMPTS), noise))
+    stages = []
+
+    def die(round: int, stage: str) -> None:
+        if "fresh seeds" in display.text:
+            stages.append(stage)
+        if len(stages) == num_stages:
+            raise SystemExit
+
+    display = RecordingDisplay(die)
+    config = configure(tmp_path, other_prompts=OTHER_PROMPTS)
+    with pytest.raises(SystemExit):
+        run_rounds(make_run(config, noise, display=display))
+    assert run_rounds(make_run(config, noise), resume=True).final == whole.final
+
+
+def test_looks_that_exceed_the_time_limit_are_left_for_a_resume(tmp_path, monkeypatch):
+    # The limit has time for 47 samples: for the first look of 32, and the second, but not for the last of 48.
+    monkeypatch.setattr(time_limit, "_estimate_sample_seconds", lambda reports: 1200.0)
+    config = configure(tmp_path, num_interim_prompts=4)
+    limited = make_run(config.model_copy(update={"minutes": 1000}), noise)
+    result = run_rounds(limited)
+    assert result.final["held-out"].seeds_per_prompt == 4
+    assert time_limit.get_seconds_left(limited, result.reports) == pytest.approx(57_000 - (8 + 32) * 1200, abs=600)
+    assert run_rounds(make_run(config, noise), resume=True).final["held-out"].seeds_per_prompt == 7
+
+
+def test_other_prompts_take_the_rewards_that_can_score_them(tmp_path):
+    def only_own_prompts(images: list[Any], prompts: list[str]) -> list[float]:
+        return [score + PROMPTS.index(prompt) for score, prompt in zip(redness(images, prompts), prompts, strict=True)]
+
+    def oracle(images: list[Any], prompts: list[str]) -> list[float]:
+        scores = zip(redness(images, prompts), prompts, strict=True)
+        return [score if prompt in PROMPTS else -score for score, prompt in scores]
+
+    config = configure(tmp_path, other_prompts=OTHER_PROMPTS)
+    run = make_run(config, only_own_prompts, held_out_rewards=[FunctionReward(oracle, "oracle")])
+    result = run_rounds(run)
+    assert "'redness' cannot judge" in run.display.text
+    assert result.verdict.kind == "healthy"
+    assert result.verdict.summary.endswith("on other kinds of prompts, oracle got worse.")
+    assert OTHER_PROMPTS[-1] in result.report_path.read_text(encoding="utf-8").partition('id="curves"')[0]
+
+
+@pytest.mark.parametrize(
+    ("settings", "count", "kinds"),
+    [
+        ({"prompts": "shapes:open/144"}, 24, {"count", "relation"}),
+        ({"prompts": ["a red circle", "two blue squares"]}, 8, {"relation"}),
+        ({"prompts": ["a cat", "a dog"], "model": "owner/model"}, 8, {None}),
+        ({"prompts": "packaged:train", "model": "owner/model"}, 0, set()),
+        ({"prompts": ["a cat", "a dog"], "evaluation": {"other_prompts": []}}, 0, set()),
+    ],
+)
+def test_default_other_prompts_differ_in_kind(settings, count, kinds):
+    config = RunConfig.model_validate(settings)
+    _, held_out = build_prompts(config, inspect=lambda model, pipeline: None)
+    prompts = build_other_prompts(config, held_out, inspect=lambda model, pipeline: None)
+    assert len(prompts) == count
+    assert {prompt.metadata.get("kind") for prompt in prompts} == kinds
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("rounds", "max_final_seeds"), [(1, 4), (2, 4), (2, 0)])
+def test_evaluate_gives_the_verdict_of_the_run(tmp_path, rounds, max_final_seeds):
+    config = configure(tmp_path, rounds, other_prompts=OTHER_PROMPTS, max_final_seeds=max_final_seeds)
+    result = run_rounds(make_pipeline_run(config))
+    again = evaluate_lora(result.folder, pipeline=make_tiny_pipeline(), rewards={"redness": Redness()})
+    assert again.verdict.summary == result.verdict.summary
+    assert again.aligned[0].gains["reward"].low == pytest.approx(result.aligned[0].gains["reward"].low, abs=0.01)
+
+
+def test_accepted_loss_must_name_a_reward(tmp_path):
+    with pytest.raises(ConfigError, match="evaluation.accepted_losses"):
+        make_pipeline_run(configure(tmp_path, accepted_losses="clip"))
+
+
+def test_trainer_is_freed_before_offloaded_models_return(tmp_path):
+    @contextmanager
+    def offloading():
+        yield
+        assert trainer() is None
+
+    with open_session(replace(make_run(configure(tmp_path)), offloading=offloading())) as session:
+        trainer = weakref.ref(session.trainer)

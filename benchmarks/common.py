@@ -107,7 +107,7 @@ def configure_preset(preset: str, output: str, name: str, changes: Mapping[str, 
     """A preset in its tuned form with dotted settings changed, as the run `name`, which never stops early."""
     tuned = copy.deepcopy(TUNED_SETTINGS.get(preset, {}))
     values: Any = merge_settings(load_preset(preset).model_dump(mode="json"), tuned)
-    values["evaluation"]["early_stopping"] = False
+    values["evaluation"] |= {"early_stopping": False, "max_final_seeds": 0, "other_prompts": []}
     for key, value in {**changes, "name": name, "output": output, "tracker": "none"}.items():
         *sections, last = key.split(".")
         parent = values

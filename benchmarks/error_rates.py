@@ -5,6 +5,7 @@ python -m benchmarks.error_rates
 
 from __future__ import annotations
 
+import zlib
 from argparse import ArgumentParser
 from collections.abc import Callable
 from dataclasses import replace
@@ -115,7 +116,7 @@ def simulate_run(case: Case, prompts: int, rng: np.random.Generator) -> list[Rou
 
 def measure_rates(case: Case, prompts: int, runs: int) -> Rates:
     """Simulate some runs, and judge them."""
-    rng = np.random.default_rng(0)
+    rng = np.random.default_rng(zlib.crc32(repr(case).encode()))  # so that the errors of the rows are independent
     rows = []
     for _ in range(runs):
         reports = simulate_run(case, prompts, rng)

@@ -29,8 +29,9 @@ MAX_BLANK_RISE = 0.1
 MAX_TRUNCATED_RISE = 0.25
 MAX_REPETITION_RISE = 0.25
 MIN_FINISHED_RATIO = 0.25  # texts that end within the token limit, over the base model's
-MAX_ENTROPY_RISE = 1.0  # nats per token. Learning lowers the entropy, and gibberish raises it (benchmarks/log.md)
-# The prediction norm over the base model's; benchmarks/log.md has runs on both sides of each
+# Learning lowers the entropy, and gibberish raises it (benchmarks/log.md, "attempts to fool the verdict").
+MAX_ENTROPY_RISE = 1.0  # nats per token
+# The prediction norm over the base model's. These limits are chosen, not tuned.
 HIGH_NORM_RATIO = 1.1
 MAX_NORM_RATIO = 1.3
 STRONG_PROMPT_EFFECT = 0.4  # in Jaccard distance. Translations have about 0.6, and free continuations 0

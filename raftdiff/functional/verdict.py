@@ -32,7 +32,7 @@ from .health import (
     describe_truncation,
     list_defects,
 )
-from .history import History
+from .history import SMALL_EFFECT, History
 from .intervals import MIN_COUNT
 
 GOOD_COUNT = 48  # of evaluation prompts, seeds or pairs (docs/results.md#error-rates)
@@ -280,6 +280,10 @@ def _classify_gain(evidence: History, round: int, history: History) -> Finding:
     if gain.high >= evidence.useful_gain:
         advice = _advise_on_open_gain(evidence, history)
         return Finding("inconclusive", f"{reason}, which may be chance or a useful gain", advice)
+    risen, fallen = evidence.list_changed_rewards(round)
+    if not fallen and any(evidence.compute_effect_size(name, round) >= SMALL_EFFECT for name in risen):
+        advice = f"Check in the report whether the gain in {_join_names(risen)} is what you wanted."
+        return Finding("inconclusive", f"{reason}, so only single rewards have gained", advice)
     return Finding("unimproved", f"{reason}, which rules out a useful gain so far", _advise_on_no_gain(history))
 
 

@@ -13,7 +13,8 @@ from raftdiff.core.types import RoundReport
 
 NUM_NOISE_DRAWS = 8  # of noise and timesteps for each held-out image, the same for every model
 NUM_PROBE_SAMPLES = {"image": 4, "text": 16}  # on which the drift is measured
-MIN_ROUND_STEPS = 16  # fewer and larger steps reach the same drift, but gain less (benchmarks/log.md)
+# Fewer and larger steps reach the same drift, but gain less (benchmarks/log.md, "16 steps in a round").
+MIN_ROUND_STEPS = 16
 MIN_STEPS_ON_IMAGE_PAIRS = 4  # their rounds are small, and each batch should still fill several GPUs
 SAMPLES_PER_BLOCK = 256  # see `count_block_rounds`
 MIN_EMPTY_ROUNDS = 2  # in a row that select nothing, before the run stops

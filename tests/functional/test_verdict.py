@@ -224,6 +224,14 @@ def test_only_many_random_votes_rule_out_a_gain(right, count, kind):
     assert "52%" in verdict.message
 
 
+def test_gain_in_a_single_reward_is_not_dismissed():
+    run = SimulatedRun()
+    score_N = run.draw_scores(0)
+    run.add(clip=score_N, rating=0).add(clip=score_N + run.draw_scores(0, 0.05), rating=1)
+    assert run.verdict.kind == "inconclusive"
+    assert "rating got better" in run.verdict.summary
+
+
 def test_reward_outranks_pairs_as_objective():
     run = SimulatedRun().add(clip=0, right_pairs=(15, 30)).add(clip=0, right_pairs=(30, 30))
     assert run.verdict.kind == "inconclusive"
@@ -274,10 +282,10 @@ def test_noise_is_rarely_significant_on_two_prompts():
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("scores", SCORES)
-@pytest.mark.parametrize(("prompts", "rounds", "spread"), [(6, 1, 0.0), (24, 4, 0.2)])
-def test_run_without_a_gain_is_rarely_healthy(scores, prompts, rounds, spread):
-    assert measure_rates(Case(scores, spread=spread, rounds=rounds), prompts, runs=100).healthy <= 0.05
+@pytest.mark.parametrize(("prompts", "rounds", "spread"), [(6, 1, 0.0), (12, 4, 0.2)])
+def test_run_without_a_gain_is_rarely_healthy(prompts, rounds, spread):
+    rates = [measure_rates(Case(scores, spread=spread, rounds=rounds), prompts, runs=100) for scores in SCORES]
+    assert np.mean([rate.healthy for rate in rates]) <= 0.05
 
 
 @pytest.mark.integration

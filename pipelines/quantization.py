@@ -159,4 +159,5 @@ def get_quantized_format(denoiser: torch.nn.Module) -> str | None:
 
 
 def format_dtype(dtype: object) -> str:
+    """Return the name of a torch dtype, such as `bfloat16`."""
     return str(dtype).removeprefix("torch.")

@@ -8,6 +8,8 @@ from collections.abc import Iterable, Mapping
 
 from .schema import RunConfig, find_inapplicable_settings
 
+_OPEN = object()
+
 
 def fill_open_settings(config: RunConfig, values: Mapping[str, object]) -> RunConfig:
     """Give each open setting its value in `values`, by dotted key, unless it does not apply to the run."""
@@ -16,30 +18,34 @@ def fill_open_settings(config: RunConfig, values: Mapping[str, object]) -> RunCo
         section_name, _, name = key.partition(".")
         section = getattr(config, section_name)
         if name.startswith("options."):
-            options = dict(section.options)
-            options.setdefault(name.removeprefix("options."), value)
-            changes: dict[str, object] = {"options": options}
-        elif key not in skipped_keys and getattr(section, name) in (None, "auto"):
-            changes = {name: value}
+            is_open = name.removeprefix("options.") not in section.options
         else:
-            continue
-        config = config.model_copy(update={section_name: section.model_copy(update=changes)})
+            is_open = key not in skipped_keys and getattr(section, name) in (None, "auto")
+        if is_open:
+            config = _replace_setting(config, key, value)
     return config
 
 
 def reopen_settings(config: RunConfig, keys: Iterable[str]) -> RunConfig:
     """Undo `fill_open_settings` for some dotted keys."""
     for key in keys:
-        section_name, _, name = key.partition(".")
-        section = getattr(config, section_name)
-        if name.startswith("options."):
-            options = dict(section.options)
-            options.pop(name.removeprefix("options."), None)
-            changes: dict[str, object] = {"options": options}
-        else:
-            changes = {name: type(section).model_fields[name].default}
-        config = config.model_copy(update={section_name: section.model_copy(update=changes)})
+        config = _replace_setting(config, key, _OPEN)
     return config
+
+
+def _replace_setting(config: RunConfig, key: str, value: object) -> RunConfig:
+    """Copy a configuration with one change. `_OPEN` removes an option, and resets other settings to their default."""
+    section_name, _, name = key.partition(".")
+    section = getattr(config, section_name)
+    if name.startswith("options."):
+        option = name.removeprefix("options.")
+        options = {**section.options, option: value}
+        if value is _OPEN:
+            del options[option]
+        changes: dict[str, object] = {"options": options}
+    else:
+        changes = {name: type(section).model_fields[name].default if value is _OPEN else value}
+    return config.model_copy(update={section_name: section.model_copy(update=changes)})
 
 
 def close_triggers(config: RunConfig) -> RunConfig:

@@ -22,7 +22,6 @@ from raftdiff.pipelines.pipeline_utils import get_device
 from raftdiff.pipelines.sampler import PipelineSampler, SamplingContext, warn_truncated
 from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.memory import list_modules
-from raftdiff.runtime.patching import patch_attribute
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
 from raftdiff.storage.cache import Cache
 from raftdiff.storage.cache_probes import open_verified
@@ -201,21 +200,33 @@ class DiffusionSampler(PipelineSampler):
         if self.device.type != "cpu" and not self.runner.trains_encoders:
             self.runner.encode(prompts, self.num_inference_steps, self.guidance_scale)
 
+    @torch.no_grad()
     def sample_in_steps(self, prompts: Sequence[Prompt], seeds: Sequence[int], steps: int) -> list[Sample]:
         """Sample with another number of steps. See `Sampler.sample_in_steps`."""
-        with patch_attribute(self, "num_inference_steps", steps):
-            return self.sample(prompts, seeds)
+
+        def sample_rows(rows: slice) -> list[Sample]:
+            return self._sample_batch(prompts[rows], seeds[rows], self.guidance_scale, noise_level=None, steps=steps)
+
+        with self._speed_up_sampling(records_log_probs=False):
+            return self.run_batched(len(prompts), sample_rows)
 
     def _sample_batch(
-        self, prompts: Sequence[Prompt], seeds: Sequence[int], guidance_scale: float, noise_level: float | None
+        self,
+        prompts: Sequence[Prompt],
+        seeds: Sequence[int],
+        guidance_scale: float,
+        noise_level: float | None,
+        steps: int | None = None,
     ) -> list[Sample]:
+        num_steps = steps or self.num_inference_steps
+
         def sample_same_shape(rows: list[int]) -> list[Sample]:
             row_prompts = [prompts[row] for row in rows]
             row_seeds = [seeds[row] for row in rows]
             if noise_level is not None:
                 return self._sample_trajectories(row_prompts, row_seeds, guidance_scale, noise_level)
             generators = make_generators(row_seeds)
-            return self.runner.sample(row_prompts, row_seeds, generators, self.num_inference_steps, guidance_scale)
+            return self.runner.sample(row_prompts, row_seeds, generators, num_steps, guidance_scale)
 
         return run_by_shape(self.denoiser, sample_same_shape, range(len(prompts)))
 

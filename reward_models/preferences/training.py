@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from typing import Any
 
 import numpy as np
 import torch
@@ -15,13 +15,14 @@ from safetensors.torch import save_file
 from transformers import AutoModelForSequenceClassification
 from transformers.pytorch_utils import Conv1D
 
+from raftdiff.config.schema import Dtype
 from raftdiff.core.errors import TrainingError
 from raftdiff.core.types import Interval, Json, Sample
 from raftdiff.functional.losses import bradley_terry_loss
 from raftdiff.functional.preferences import Preference, fit_calibration, pairwise_accuracy, split_by_prompt
 from raftdiff.principles import Principle
 from raftdiff.reward_models.encoders import load_clip_encoder
-from raftdiff.reward_models.pretrained import load_pretrained, load_tokenizer
+from raftdiff.reward_models.pretrained import load_pretrained, load_tokenizer, parse_dtype
 from raftdiff.reward_models.scoring import make_batcher
 from raftdiff.reward_models.text.reward_model import RewardModel
 from raftdiff.runtime.batches import AdaptiveBatcher
@@ -143,20 +144,23 @@ def _train_image_model(
     return _TrainedModel(score=score, save=save, meta={"encoder": encoder_options})
 
 
+class _UntrainedRewardModel(RewardModel):
+    """A trainable language model with a scalar head, which is initialized randomly if the checkpoint has none."""
+
+    def _load_model(self, source: str, revision: str | None, device: str, dtype: Dtype) -> Any:
+        model = load_pretrained(
+            AutoModelForSequenceClassification, source, revision=revision, num_labels=1, dtype=parse_dtype(dtype)
+        )
+        return model.to(device).eval()
+
+
 def _train_text_model(train: Sequence[Preference], config: PreferenceTrainingConfig, device: str) -> _TrainedModel:
     """Fine-tune a language model with a scalar head."""
     assert config.model is not None
-    with TemporaryDirectory() as temporary_folder, torch.random.fork_rng(devices=[]):
+    with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(config.seed)  # for the initial weights of the head and the LoRA
-        # RewardModel rejects a checkpoint without a head, so save one with the initialized head first.
-        base = load_pretrained(AutoModelForSequenceClassification, config.model, num_labels=1, dtype=torch.float32)
-        base.save_pretrained(temporary_folder)
-        tokenizer = load_tokenizer(config.model, vocab_size=base.config.get_text_config().vocab_size)
-        tokenizer.save_pretrained(temporary_folder)
-        del base
-
-        reward = RewardModel(temporary_folder, device=device, batch_size=config.batch_size)
-        reward.model.requires_grad_(True)
+        reward = _UntrainedRewardModel(config.model, device=device, batch_size=config.batch_size)
+        tokenizer = load_tokenizer(config.model, vocab_size=reward.model.config.get_text_config().vocab_size)
         if config.lora_rank:
             has_conv1d = any(isinstance(module, Conv1D) for module in reward.model.modules())  # as in GPT-2
             lora_config = LoraConfig(

@@ -74,9 +74,7 @@ class RewardModel(Reward):
             WeightsError: the model is missing or has no trained head.
         """
         source = os.path.expanduser(str(model))
-        self.model = load_model(
-            AutoModelForSequenceClassification, source, revision=revision, device=device, dtype=dtype
-        )
+        self.model = self._load_model(source, revision, device, dtype)
         self.weights_from = describe_source(source, revision=revision)
         self.models = [self.model]
 
@@ -102,6 +100,9 @@ class RewardModel(Reward):
         self._template = ChatTemplate(self._tokenizer) if self._layout == "chat" else None
         self._max_length = max_length or _get_context_length(text_config, self._tokenizer)
         self._batch_size = batch_size
+
+    def _load_model(self, source: str, revision: str | None, device: str, dtype: Dtype) -> Any:
+        return load_model(AutoModelForSequenceClassification, source, revision=revision, device=device, dtype=dtype)
 
     @torch.no_grad()
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:

@@ -10,7 +10,7 @@ the image within its prompt:
     clipped:  L = -min(r A, clamp(r, 1 - clip, 1 + clip) A),   several updates on one round's samples (DDPO-IS)
     score:    L = -A log p(x_{t-1} | x_t),                     one update (DDPO-SF)
 
-A third form bounds how far a Gaussian step may drift from the one that was sampled. The drift is their KL divergence,
+A third form bounds how far a Gaussian step may move from the one that was sampled. It uses their KL divergence,
 which for equal stds is D = |mean - mean_old|^2 / (2 std^2):
 
     divergence:  L = -r A, without a gradient where D >= clip and (r - 1) A > 0   (Flow-DPPO, arXiv 2606.11025, eq. 18)
@@ -66,7 +66,7 @@ Form = Literal["clipped", "score", "divergence"]
 STEP_CLIP = {"clipped": 1e-4, "score": 1e-4, "divergence": 1e-5}
 TOKEN_CLIP = 0.2
 
-MAX_DRIFT = 0.1  # of a step before the first update; it is about 1 if the sampling noise could not be reproduced
+MAX_STEP_KL = 0.1  # of a step before the first update; it is about 1 if the sampling noise could not be reproduced
 MAX_ROUNDED_FRACTION = 0.1  # of steps or tokens whose rounding error may exceed its bound
 PERTURBATION = 1 / 128  # of the machine epsilon: about 1% of the perturbed values round to another number
 
@@ -111,10 +111,10 @@ class PolicyGradient(Algorithm):
     @property
     def supported_policies(self) -> tuple[type[Policy], ...]:  # type: ignore[override]
         """Image policies, and text policies for the forms that do not need Gaussian steps."""
-        return (ImagePolicy,) if self._bounds_drift else (ImagePolicy, TextPolicy)
+        return (ImagePolicy,) if self._bounds_step_kl else (ImagePolicy, TextPolicy)
 
     @property
-    def _bounds_drift(self) -> bool:
+    def _bounds_step_kl(self) -> bool:
         return self.form == "divergence"
 
     @classmethod
@@ -128,7 +128,7 @@ class PolicyGradient(Algorithm):
         """Reject incompatible options, and settings that make training off-policy. See `Algorithm.validate`."""
         steps = math.ceil(self.timestep_fraction * config.sampling.num_rollout_steps)
         problems = []
-        if self._bounds_drift and self.kl_weight > 0:
+        if self._bounds_step_kl and self.kl_weight > 0:
             problems.append(f"kl_weight must be 0 with form: {self.form}")
         if self.steps_per_sample is not None and self.steps_per_sample > steps:
             problems.append(f"steps_per_sample must be at most the {steps} sampling steps in timestep_fraction")
@@ -185,7 +185,7 @@ class PolicyGradient(Algorithm):
         return [steps[index] for index in sorted(indices)]
 
     def measure_rounding(self, policy: Any, examples: Iterable[Example]) -> float:
-        """Measure the rounding error of the ratios, or of the drift. See `Algorithm.measure_rounding`."""
+        """Measure the rounding error of the ratios, or of the step KL. See `Algorithm.measure_rounding`."""
         if policy.log_prob_rounding <= FP32_ROUNDING:
             return 0.0
         deviations = [self._measure_replay_deviation(policy, example) for example in examples]
@@ -208,10 +208,10 @@ class PolicyGradient(Algorithm):
             return measure_ratio_deviation(policy, example)
         # An exact replay can reproduce the rounding errors of sampling, which no replay after an update does.
         example = _perturb_state(example, PERTURBATION * policy.log_prob_rounding)
-        if not self._bounds_drift:
+        if not self._bounds_step_kl:
             return measure_ratio_deviation(policy, example)
-        _, drift_BT = policy.log_prob_and_drift([example.sample], [example.step])
-        return drift_BT[0].cpu()
+        _, step_kl_BT = policy.log_prob_and_step_kl([example.sample], [example.step])
+        return step_kl_BT[0].cpu()
 
     def loss(self, policy: Any, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
         """Compute the policy gradient loss of each denoising step or completion. See `Algorithm.loss`.
@@ -219,8 +219,8 @@ class PolicyGradient(Algorithm):
         Raises:
             TrainingError: ratios differ from 1 before the first update, so another model generated the samples.
         """
-        if self._bounds_drift:
-            return self._compute_drift_bounded_loss(policy, batch)
+        if self._bounds_step_kl:
+            return self._compute_step_kl_bounded_loss(policy, batch)
         kl_BT = None
         if self.kl_weight:
             log_prob_BT, kl_BT = policy.log_prob_and_kl(batch.samples, batch.steps)
@@ -241,28 +241,28 @@ class PolicyGradient(Algorithm):
             metrics["kl"] = kl_B.detach()
         return loss_B, metrics
 
-    def _compute_drift_bounded_loss(
+    def _compute_step_kl_bounded_loss(
         self, policy: ImagePolicy, batch: Batch
     ) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
         """Compute the loss of Flow-DPPO."""
-        log_prob_BT, drift_BT = policy.log_prob_and_drift(batch.samples, batch.steps)
+        log_prob_BT, step_kl_BT = policy.log_prob_and_step_kl(batch.samples, batch.steps)
         old_log_prob_BT, mask_BT = batch.sampled_log_prob()
         if batch.updates == 0:
             check_ratio(log_prob_BT, old_log_prob_BT, mask_BT, policy.log_prob_rounding)
-            largest_drift = float(drift_BT.detach().max())
-            if largest_drift > MAX_DRIFT:
+            largest_kl = float(step_kl_BT.detach().max())
+            if largest_kl > MAX_STEP_KL:
                 message = (
-                    f"before the first update, a step has drifted by {largest_drift:.1e}: the sampling noise could not "
+                    f"before the first update, a step has a KL of {largest_kl:.1e}: the sampling noise could not "
                     f"be reproduced, which form: {self.form} needs; set form: clipped"
                 )
-                check = Check(name="the sampling noise repeats", outcome="failed", value=largest_drift, message=message)
+                check = Check(name="the sampling noise repeats", outcome="failed", value=largest_kl, message=message)
                 report_check(check, TrainingError)
-            old_log_prob_BT = log_prob_BT.detach()  # the ratio is 1 and the drift 0; any difference is rounding
-            drift_BT = torch.zeros_like(drift_BT)
+            old_log_prob_BT = log_prob_BT.detach()  # the ratio is 1 and the step KL 0; any difference is rounding
+            step_kl_BT = torch.zeros_like(step_kl_BT)
 
         advantage_BT = batch.weight_B[:, None]
         clip = self._get_clip(batch)
-        return dppo_loss(log_prob_BT, old_log_prob_BT, advantage_BT, drift_BT, mask_BT, max_drift=clip)
+        return dppo_loss(log_prob_BT, old_log_prob_BT, advantage_BT, step_kl_BT, mask_BT, max_step_kl=clip)
 
     def _get_clip(self, batch: Batch) -> float:
         default_clip = TOKEN_CLIP if batch.steps[0] is None else STEP_CLIP[self.form]

@@ -219,36 +219,36 @@ def dppo_loss(
     log_prob_BT: torch.Tensor,
     old_log_prob_BT: torch.Tensor,
     advantage_BT: torch.Tensor,
-    drift_BT: torch.Tensor,
+    step_kl_BT: torch.Tensor,
     mask_BT: torch.Tensor,
     *,
-    max_drift: float,
+    max_step_kl: float,
 ) -> tuple[torch.Tensor, Metrics]:
     """Compute the loss of Flow-DPPO (arXiv 2606.11025, eq. 18), -r A with a trust region on the KL divergence.
 
-    A step gets no gradient if it has reached `max_drift` and the update would move it further, that is if
+    A step gets no gradient if it has reached `max_step_kl` and the update would move it further, that is if
     (r - 1) A > 0.
 
     Args:
         log_prob_BT: log p, [B, T], with gradients.
         old_log_prob_BT: log p_old, of the policy that sampled, [B, T].
         advantage_BT: A, [B, T] or [B, 1].
-        drift_BT: the KL divergence between each step now and when it was sampled, [B, T].
+        step_kl_BT: the KL divergence between each step now and when it was sampled, [B, T].
         mask_BT: [B, T], False for padding.
-        max_drift: the size of the trust region.
+        max_step_kl: the size of the trust region.
 
     Returns:
-        The losses [B], and these metrics: `ratio`, `ratio_change` (its distance from 1), `drift` and `clipped` (the
+        The losses [B], and these metrics: `ratio`, `ratio_change` (its distance from 1), `step_kl` and `clipped` (the
         fraction of steps without a gradient).
     """
     ratio_BT = (log_prob_BT - old_log_prob_BT).exp()
-    blocked_BT = (drift_BT >= max_drift) & ((ratio_BT - 1) * advantage_BT > 0)
+    blocked_BT = (step_kl_BT >= max_step_kl) & ((ratio_BT - 1) * advantage_BT > 0)
     loss_BT = -torch.where(blocked_BT, ratio_BT.detach(), ratio_BT) * advantage_BT
     metrics = {
         "ratio": ratio_BT,
         "ratio_change": (ratio_BT - 1).abs(),
         "clipped": blocked_BT.float(),
-        "drift": drift_BT,
+        "step_kl": step_kl_BT,
     }
     return masked_mean(loss_BT, mask_BT), _average_metrics(metrics, mask_BT)
 

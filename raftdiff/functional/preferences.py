@@ -104,7 +104,7 @@ def pairwise_accuracy(difference_N: np.ndarray, prompts: Sequence[str]) -> Inter
         prompts: [N], the prompt of each pair.
 
     Returns:
-        The accuracy with its 95% interval. Prompts are resampled, because pairs of one prompt are not independent.
+        The accuracy with its 95% interval, clustered by prompt because pairs of one prompt are not independent.
     """
     return proportion_interval((np.sign(difference_N) + 1) / 2, prompts)
 

@@ -247,7 +247,7 @@ def test_kl_penalty_is_per_dimension_step_kl():
 
 
 @pytest.mark.parametrize(
-    ("advantage", "ratio", "drift", "slope"),
+    ("advantage", "ratio", "step_kl", "slope"),
     [
         (2.0, 1.5, 0.2, 0.0),  # beyond the limit, and on its way further
         (-2.0, 0.5, 0.2, 0.0),
@@ -256,29 +256,29 @@ def test_kl_penalty_is_per_dimension_step_kl():
         (2.0, 1.5, 0.05, -3.0),  # within the limit, however far its ratio is from 1
     ],
 )
-def test_flow_dppo_masks_diverging_steps(advantage, ratio, drift, slope):
+def test_flow_dppo_masks_diverging_steps(advantage, ratio, step_kl, slope):
     log_prob = torch.tensor([[math.log(ratio)]], requires_grad=True)
     one, every = torch.ones(1, 1), torch.ones(1, 1, dtype=torch.bool)
-    loss_B, metrics = dppo_loss(log_prob, 0 * one, advantage * one, drift * one, every, max_drift=0.1)
+    loss_B, metrics = dppo_loss(log_prob, 0 * one, advantage * one, step_kl * one, every, max_step_kl=0.1)
     assert loss_B.item() == pytest.approx(-advantage * ratio)
     [gradient] = torch.autograd.grad(loss_B.sum(), log_prob)
     assert gradient.item() == pytest.approx(slope)
-    assert metrics["clipped"].item() == float(slope == 0) and metrics["drift"].item() == pytest.approx(drift)
+    assert metrics["clipped"].item() == float(slope == 0) and metrics["step_kl"].item() == pytest.approx(step_kl)
 
 
-class DriftingPolicy(GaussianStepPolicy):
+class DivergingPolicy(GaussianStepPolicy):
     """Its step has a std of 1, and began at the color 0."""
 
-    def log_prob_and_drift(self, samples: Sequence[Sample], steps: Sequence[int]) -> tuple[torch.Tensor, ...]:
-        drift = (self.color.square().mean() / 2).expand(len(samples), 1)
-        return self.log_prob(samples, steps), drift
+    def log_prob_and_step_kl(self, samples: Sequence[Sample], steps: Sequence[int]) -> tuple[torch.Tensor, ...]:
+        step_kl = (self.color.square().mean() / 2).expand(len(samples), 1)
+        return self.log_prob(samples, steps), step_kl
 
 
 def test_irreproducible_noise_stops_run():
-    policy = DriftingPolicy()
+    policy = DivergingPolicy()
     batch = make_walk_batch(policy, 1.0)
-    policy.log_prob_and_drift = lambda *_: (policy.log_prob(*_), torch.ones(1, 1))
-    with pytest.raises(TrainingError, match=r"drifted by 1.0e\+00.*set form: clipped"):
+    policy.log_prob_and_step_kl = lambda *_: (policy.log_prob(*_), torch.ones(1, 1))
+    with pytest.raises(TrainingError, match=r"KL of 1.0e\+00.*set form: clipped"):
         make_policy_gradient(form="divergence").loss(policy, batch)
 
 

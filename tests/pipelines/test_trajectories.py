@@ -448,17 +448,17 @@ def test_scheduler_override_inherits_flow_shift():
 
 @pytest.mark.integration
 @every_family
-def test_step_drift_is_kl_from_sampled_step(family: str):
+def test_step_step_kl_is_kl_from_sampled_step(family: str):
     """Whose mean is found from the sample's seed alone."""
     policy = make_perturbed_policy(family)
     samples = generate_samples(policy, family)
-    log_prob_B1, drift_B1 = policy.log_prob_and_drift(samples, [0, 1, 2])
-    assert drift_B1.max() < 1e-6 and drift_B1.shape == log_prob_B1.shape == (3, 1)
+    log_prob_B1, step_kl_B1 = policy.log_prob_and_step_kl(samples, [0, 1, 2])
+    assert step_kl_B1.max() < 1e-6 and step_kl_B1.shape == log_prob_B1.shape == (3, 1)
     _, old_mean, std = policy._step_distribution(samples, [0, 1, 2])
     for p in policy.parameters():
         p.data *= 1.5
-    log_prob_B1, drift_B1 = policy.log_prob_and_drift(samples, [0, 1, 2])
+    log_prob_B1, step_kl_B1 = policy.log_prob_and_step_kl(samples, [0, 1, 2])
     _, mean, _ = policy._step_distribution(samples, [0, 1, 2])
-    torch.testing.assert_close(drift_B1[:, 0], gaussian_kl(mean, old_mean, std), rtol=1e-2, atol=1e-7)
-    assert drift_B1.min() > 1e-6
+    torch.testing.assert_close(step_kl_B1[:, 0], gaussian_kl(mean, old_mean, std), rtol=1e-2, atol=1e-7)
+    assert step_kl_B1.min() > 1e-6
     torch.testing.assert_close(log_prob_B1, policy.log_prob(samples, [0, 1, 2]))

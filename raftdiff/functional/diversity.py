@@ -18,7 +18,8 @@ from raftdiff.core.types import Sample
 THUMBNAIL_SIZE = 32  # height and width at which pixels are compared
 MAX_COMPARED_SAMPLES = 128  # of which all pairs are compared
 MAX_LABEL_WORDS = 2
-MIN_EDGE_CONTRAST = 0.1  # between neighboring pixels of a thumbnail, 0 to 1 (benchmarks/log.md)
+# Between neighboring pixels of a thumbnail, 0 to 1 (benchmarks/log.md, "more attempts to fool the verdict").
+MIN_EDGE_CONTRAST = 0.1
 
 Signature = np.ndarray | set[object]
 """What the distances of a sample are computed from: its pixels at 32x32, or the bigrams of its text."""

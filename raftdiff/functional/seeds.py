@@ -11,7 +11,9 @@ import numpy as np
 from raftdiff.config.schema import ImageSize
 from raftdiff.core.types import Prompt
 
-NUM_SKIPPED_TURNS = 3  # after a prompt's samples have tied, which they are then likely to do again (benchmarks/log.md)
+# After a prompt's samples have tied, which they are then likely to do again
+# (benchmarks/log.md, "tied prompts, and the steps of policy gradients").
+NUM_SKIPPED_TURNS = 3
 
 
 def choose_round_prompts(

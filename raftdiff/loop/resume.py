@@ -103,8 +103,36 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
     """
     run = session.run
     folder = session.folder
+    _check_folder(session, resume=resume)
+    started = session.paths.has_run
+    if resume and not started:
+        raise ResumeError(f"{folder} contains no run to resume: config.yaml is missing")
+    checkpoint = _find_checkpoint_to_resume(session) if started else None
+    fingerprints = _check_inputs(session, checkpoint, started=started)
+    if checkpoint is None or checkpoint.round < run.config.rounds:
+        probe_servers(run)
+        run_trial_step(run)  # before config.yaml exists, so that a corrected run can start in the same folder
+    provisional = session.checkpoints.load_provisional()
+    costs = [] if checkpoint is None else _read_unreported_costs(session, checkpoint, provisional)
+    session.wait_for_everyone()  # no process writes before all have read
+
+    if session.is_main:
+        with wrap_os_errors(folder):
+            _reset_folder(session, checkpoint, provisional)
+            _save_inputs(run, fingerprints, started=started)
+    session.wait_for_everyone()
+
+    if checkpoint is None:
+        return 0
+    _restore_session(session, checkpoint, costs)
+    return checkpoint.step
+
+
+def _check_folder(session: Session, *, resume: bool) -> None:
+    """Check that the run may write to its folder and its remote copy, and repair what a crash has left half renamed."""
+    folder = session.folder
     paths = session.paths
-    check_shared_folder(run.accelerator, folder.parent)  # a `Run` need not come from `build`
+    check_shared_folder(session.run.accelerator, folder.parent)  # a `Run` need not come from `build`
     check_writable(files=paths.files, folders=paths.folders)
     if not resume:
         session.remote_copy.check_new()
@@ -116,52 +144,43 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
                 restore_replaced_folders(folder)
     session.wait_for_everyone()  # all processes must find the same checkpoints
 
-    started = paths.has_run
-    if resume and not started:
-        raise ResumeError(f"{folder} contains no run to resume: config.yaml is missing")
-    checkpoint = _find_checkpoint_to_resume(session) if started else None
+
+def _check_inputs(session: Session, checkpoint: Checkpoint | None, *, started: bool) -> dict[str, str]:
+    """Check that the model, data and rewards are those that the run started with, and return their fingerprints."""
+    run = session.run
     if checkpoint is not None:
         _check_checkpoint_inputs(run, checkpoint)
     fingerprints = compute_fingerprints(run)
     check_fingerprints(session, fingerprints, started=started)
     # Even a new run of `compare` has the base model's samples and scores, from an earlier one.
-    has_baseline = started or bool(open_baseline_store(folder).rounds())
+    has_baseline = started or bool(open_baseline_store(session.folder).rounds())
     if broadcast(run.accelerator, has_baseline):
         set_baselines(session)
     check_rewards_unchanged(session)
-    if checkpoint is None or checkpoint.round < run.config.rounds:
-        probe_servers(run)
-        run_trial_step(run)  # before config.yaml exists, so that a corrected run can start in the same folder
-    provisional = session.checkpoints.load_provisional()
-    costs = [] if checkpoint is None else _read_unreported_costs(session, checkpoint, provisional)
-    session.wait_for_everyone()  # no process writes before all have read
+    return fingerprints
 
-    with wrap_os_errors(folder):
-        if session.is_main:
-            clean_staging(folder)
-            if checkpoint:  # before anything is written: `keep_samples` may have changed because the disk is full
-                discard_old_samples(session, parse_metrics(checkpoint.file(paths.metrics.name), paths.metrics))
-            save_fingerprints(folder, fingerprints)
-            if not started:
-                write_file(paths.working_directory, os.fsencode(Path.cwd()))
-                remove(paths.initial_lora)  # of a start that was killed
-            keep_initial_lora(run.config)
-            if run.scheduler_config:
-                write_file(paths.scheduler / "scheduler_config.json", run.scheduler_config.encode())
-            if run.vote_model and run.vote_model != paths.reward:
-                for file in run.vote_model.iterdir():  # its manifest reveals an interrupted copy
-                    write_file(paths.reward / file.name, file.read_bytes())
-            _discard_later_samples(run, session.store, checkpoint)
-            if provisional is not None:
-                remove(provisional.folder)
-            _restore_metrics(session.paths.metrics, checkpoint, run.display)
-            if run.given_config and not started:
-                write_file(paths.given_config, dump_saved_config(run.given_config, exclude_defaults=True).encode())
-            write_file(paths.config, dump_saved_config(run.config).encode())
-    session.wait_for_everyone()
 
-    if checkpoint is None:
-        return 0
+def _save_inputs(run: Run, fingerprints: dict[str, str], *, started: bool) -> None:
+    """Write what the run starts from. config.yaml comes last, because it marks the folder as a run."""
+    paths = run.config.paths
+    save_fingerprints(paths.folder, fingerprints)
+    if not started:
+        write_file(paths.working_directory, os.fsencode(Path.cwd()))
+        remove(paths.initial_lora)  # of a start that was killed
+    keep_initial_lora(run.config)
+    if run.scheduler_config:
+        write_file(paths.scheduler / "scheduler_config.json", run.scheduler_config.encode())
+    if run.vote_model and run.vote_model != paths.reward:
+        for file in run.vote_model.iterdir():  # its manifest reveals an interrupted copy
+            write_file(paths.reward / file.name, file.read_bytes())
+    if run.given_config and not started:
+        write_file(paths.given_config, dump_saved_config(run.given_config, exclude_defaults=True).encode())
+    write_file(paths.config, dump_saved_config(run.config).encode())
+
+
+def _restore_session(session: Session, checkpoint: Checkpoint, costs: list[StageCost]) -> None:
+    """Load the trainer and the checks of a checkpoint, and add the costs that no report has yet."""
+    run = session.run
     restore_trainer(session, checkpoint)
     run.checks.extend(read_checks(checkpoint.meta))
     for cost in costs:
@@ -171,7 +190,6 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
     if checkpoint.step:
         position += f" and {checkpoint.step} steps"
     run.display.log(f"resumed after {position} from {checkpoint.folder}")
-    return checkpoint.step
 
 
 @contextmanager
@@ -357,6 +375,18 @@ def _is_same_path(saved_source: str | None, source: str | None) -> bool:
 
 
 # -- resetting the run folder to the checkpoint -----------------------------------------------------------------------
+
+
+def _reset_folder(session: Session, checkpoint: Checkpoint | None, provisional: Checkpoint | None) -> None:
+    """Discard the samples that are no longer kept, and the work after the checkpoint that must be repeated."""
+    metrics_path = session.paths.metrics
+    clean_staging(session.folder)
+    if checkpoint:  # before anything is written: `keep_samples` may have changed because the disk is full
+        discard_old_samples(session, parse_metrics(checkpoint.file(metrics_path.name), metrics_path))
+    _discard_later_samples(session.run, session.store, checkpoint)
+    if provisional is not None:
+        remove(provisional.folder)
+    _restore_metrics(metrics_path, checkpoint, session.run.display)
 
 
 def _read_bytes_or_empty(path: Path) -> bytes:

@@ -15,13 +15,14 @@ from raftdiff.assembly.build import build
 from raftdiff.assembly.prompts import inspect_pipeline
 from raftdiff.assembly.resumed_config import prepare_resume
 from raftdiff.assembly.rewards import assign_reward_names, list_weighted_rewards
-from raftdiff.config.loading import load_saved_config, parse_config, validate_settings
+from raftdiff.config.loading import parse_config, validate_settings
 from raftdiff.config.paths import find_unused_name
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, short_repr
 from raftdiff.core.registry import model_path
 from raftdiff.core.reward import Reward
 from raftdiff.data.prompts import PromptSource, serialize_source
+from raftdiff.loop.new_run_advice import check_run_format
 from raftdiff.loop.resume import discard_run
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.planning.memory import fit_memory
@@ -168,7 +169,8 @@ def align(
     }
     config = parse_config(from_arguments | settings, where="align()")
     if resume:
-        config = prepare_resume(_inherit_rollout_steps(config), allow_code=allow_code)
+        check_run_format(config.folder, has_user_objects=True)
+        config = prepare_resume(config, allow_code=allow_code)
 
     restore = nullcontext() if pipeline is None else restore_pipeline(pipeline)
     with restore, create_display(config) if progress else nullcontext() as display:
@@ -216,12 +218,3 @@ def _restore_dtype(pipeline: object, model: ModelConfig) -> None:
     denoiser = get_denoiser(pipeline)
     if denoiser.dtype != DTYPES[model.dtype] and not is_sharded(denoiser):
         denoiser.to(DTYPES[model.dtype])
-
-
-def _inherit_rollout_steps(config: RunConfig) -> RunConfig:
-    """Take `sampling.rollout_steps` from the run to resume, unless it is given. 0.4.0 had another default."""
-    if "rollout_steps" in config.sampling.model_fields_set or not config.paths.config.is_file():
-        return config
-    saved = load_saved_config(config.paths.config)
-    sampling = config.sampling.model_copy(update={"rollout_steps": saved.sampling.rollout_steps})
-    return config.model_copy(update={"sampling": sampling})

@@ -11,6 +11,7 @@ from raftdiff.app.security import DOWNLOAD
 from raftdiff.app.training.templates import get_goal
 from raftdiff.app.workspace import Workspace
 from raftdiff.core.errors import ConfigError
+from raftdiff.loop.new_run_advice import check_run_format
 from raftdiff.reporting.charts import draw_charts
 from raftdiff.reporting.display import Stage
 from raftdiff.reporting.formatting import format_estimate
@@ -136,6 +137,7 @@ class LoraTab:
 
     def _extend_rounds(self, run: RunFolder) -> int:
         """Return the new total for a run that trains as many rounds again as it began with."""
+        check_run_format(run.path)
         if run.rounds_done < run.config.rounds and not (run.config.minutes or self.queue.was_stopped(run.name)):
             raise ConfigError(f"{run.name} ended early, and would do so again; its log says why. Train a new LoRA")
         return run.rounds_done + run.given_config.rounds

@@ -36,6 +36,7 @@ from raftdiff.config.loading import dump_config
 from raftdiff.config.schema import RunConfig, check_folder_name
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.layout import RunPaths
+from raftdiff.loop.new_run_advice import check_run_format
 from raftdiff.reporting.display import STAGE_FILE_ENV, Stage
 from raftdiff.runtime.interrupts import STOP_FILE_ENV
 from raftdiff.storage.files import write_file
@@ -161,12 +162,14 @@ class TrainingQueue:
 
         Raises:
             ConfigError: the run does not exist, or is already waiting or running.
+            ResumeError: it is from an earlier version.
         """
         check_folder_name("name", name)
         if (status := self.get_status(name)) in ("waiting", "training", "stopping"):
             raise ConfigError(f"{name} is still {status}")
         if name not in self.list_runs() and not RunPaths(self.runs / name).has_run:
             raise ConfigError(f"there is no run {name!r} to resume")
+        check_run_format(self.runs / name)
         write_file(self.folder / name / "waiting", str(rounds or "").encode())
 
     def stop(self, name: str) -> None:

@@ -7,11 +7,10 @@ from pathlib import Path
 
 from raftdiff.config.loading import (
     diff_configs,
-    is_immutable,
     load_checkpoint_config,
     load_given_config,
 )
-from raftdiff.config.open_settings import fill_open_settings, reopen_settings
+from raftdiff.config.open_settings import reopen_settings
 from raftdiff.config.paths import differs_only_in_paths, list_working_directories, make_paths_absolute
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
@@ -48,9 +47,6 @@ def prepare_resume(config: RunConfig, *, allow_code: bool = False) -> RunConfig:
     derived = _filter_reproducible(previous, chosen, allow_code)
     edits = diff_configs(previous, config)
     config = reopen_settings(config, derived - edits.keys())
-    # `align` leaves these open again, and the version that started the run had other defaults.
-    outdated = {key: edits[key][0] for key in (chosen - derived) & edits.keys() if is_immutable(key)}
-    config = fill_open_settings(config, {key: value for key, value in outdated.items() if value is not None})
 
     if not _names_other_lora(config, previous, given):  # resuming compares that with the original
         config = restore_initial_lora(config)

@@ -21,6 +21,7 @@ from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.core.registry import model_path
 from raftdiff.functional.verdict import compute_run_verdict
+from raftdiff.loop.new_run_advice import check_run_format
 from raftdiff.loop.resume import check_unused
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.planning.memory import fit_memory
@@ -58,6 +59,7 @@ def train(args: Namespace, console: Console) -> None:
 def resume(args: Namespace, console: Console) -> None:
     """Resume a run from its folder or its remote copy."""
     folder = download_run(args.folder, args.output) if "://" in args.folder else resolve_run_folder(args.folder)
+    check_run_format(folder)
     config = read_run_config(folder)
     if args.rounds is not None:
         rounds = validate_settings(RunConfig, {"rounds": args.rounds}, where="command line").rounds

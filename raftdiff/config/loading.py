@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -14,32 +15,30 @@ from pydantic.fields import FieldInfo
 
 from raftdiff.core.errors import ConfigError, mask_passwords, short_repr, truncate
 from raftdiff.core.fields import BaseConfig
-from raftdiff.core.layout import RunPaths
+from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.core.suggestions import find_closest_name, suggest_name
 
 from .open_settings import close_triggers
 from .schema import RunConfig, ServerConfig, get_field_modality
 from .yaml_io import dump_yaml, parse_yaml, read_yaml
 
+logger = logging.getLogger(__name__)
+
 PRESETS_DIR = resources.files("raftdiff") / "presets"
 MAX_REPORTED_ERRORS = 20  # in one message
-RUN_FORMAT = 1
-"""The `format` in the config.yaml and given.yaml of a run. Raise it if the files of a run change their meaning."""
+RUN_FORMAT = 2
+"""The `format` in the config.yaml and given.yaml of a run. Runs of earlier formats open, but do not resume.
+
+Raise it if the recipe, the evaluation or the files of a run change their meaning, or if a setting is removed."""
 REMOVED_SETTINGS = {
     "sampling.draft": "sampling.rollout_steps makes training images cheaper",
     "sampling.trajectory_steps": "it is now called sampling.rollout_steps",
     "evaluation.on_reward_hacking": "a run always warns, and evaluation.early_stopping decides whether it stops early",
     "evaluation.plateau_rounds": "evaluation.early_stopping stops a run whose reward gives no signal",
+    "algorithm.options.norm_weight": "reference_weight keeps the model near its base",
+    "algorithm.options.anchor_below": "reference_weight keeps the model near its base",
 }
-"""What replaces each, for the error message."""
-REMOVED_SINCE_0_4 = {
-    "sampling.draft": None,
-    "algorithm.options.norm_weight": 0,
-    "algorithm.options.anchor_below": 0,
-    "evaluation.on_reward_hacking": "warn",
-    "evaluation.plateau_rounds": None,
-}
-"""The settings that runs of 0.4.0 have saved and that no longer exist, each with the value that all runs now have."""
+"""What replaces each, for messages. They are ignored in the files of earlier runs, and in others if they are null."""
 
 _ConfigT = TypeVar("_ConfigT", bound=BaseConfig)
 
@@ -58,12 +57,15 @@ def load_config(path: Path | str) -> RunConfig:
             known name.
     """
     values = _read_mapping(path)
-    _pop_format(values, path)
+    is_saved = "format" in values or Path(path).name == RELATIVE_PATHS.given_config.name
+    is_of_earlier_run = is_saved and _pop_format(values, path) < RUN_FORMAT
+    for key in _drop_removed_settings(values, only_null=not is_of_earlier_run):  # `show-config` writes every setting
+        logger.warning("%s: ignoring %s (it was removed: %s)", path, key, REMOVED_SETTINGS[key])
     return parse_config(values, where=str(path))
 
 
 def load_saved_config(path: Path) -> RunConfig:
-    """Load the config.yaml that a run wrote, with this version or with 0.4.0.
+    """Load the config.yaml that a run wrote, with this version or an earlier one.
 
     Args:
         path: the file.
@@ -72,16 +74,16 @@ def load_saved_config(path: Path) -> RunConfig:
         The validated configuration.
 
     Raises:
-        ConfigError: as in `load_config`, or the run is from an earlier or a later version.
+        ConfigError: as in `load_config`, or the run is too old or from a later version.
     """
     values = _read_mapping(path)
-    if _pop_format(values, path):
-        _keep_all_policy_gradient_steps(values)
+    if _pop_format(values, path) == RUN_FORMAT:
         return parse_config(values, where=str(path))
     match values:
-        case {"training": {"target_drift": _}}:  # 0.4.0 saved every setting, and was the first to have this one
-            _upgrade_from_0_4(values)
-            _keep_all_policy_gradient_steps(values)
+        case {"training": {"target_drift": _}, "evaluation": dict(evaluation)}:  # saved since 0.4.0
+            _drop_removed_settings(values)
+            if evaluation.get("min_diversity") is None:  # null is no longer valid
+                evaluation.pop("min_diversity", None)
             return close_triggers(parse_config(values, where=str(path)))
     raise ConfigError(
         f"{path} is from raftdiff 0.3.0 or earlier, whose runs this version cannot open. Its LoRA files still load: "
@@ -102,11 +104,8 @@ def load_given_config(paths: RunPaths) -> RunConfig:
     if not path.is_file():
         return load_saved_config(paths.config)
     values = _read_mapping(path)
-    if not _pop_format(values, path):
-        _pop_removed_settings(values)
-        match values:
-            case {"sampling": {"trajectory_steps": _} as sampling}:
-                sampling["rollout_steps"] = sampling.pop("trajectory_steps")
+    if _pop_format(values, path) < RUN_FORMAT:
+        _drop_removed_settings(values)
     return parse_config(values, where=str(path))
 
 
@@ -118,93 +117,41 @@ def load_checkpoint_config(paths: RunPaths) -> RunConfig | None:
     return None
 
 
-def find_removed_settings(path: Path) -> dict[str, object]:
-    """Find the settings that a run of 0.4.0 made use of, and that `load_saved_config` leaves out.
-
-    Args:
-        path: its config.yaml.
-
-    Returns:
-        Their values by dotted key. Empty for a run of this version.
-    """
-    values = _read_mapping(path)
-    if _pop_format(values, path):
-        return {}
-    return {key: value for key, value in _pop_removed_settings(values).items() if value != REMOVED_SINCE_0_4[key]}
+def has_earlier_format(paths: RunPaths) -> bool:
+    """Return whether a folder has a run of a format before `RUN_FORMAT`. False if its config.yaml cannot be read."""
+    with suppress(ConfigError):
+        values = _read_mapping(paths.config) if paths.has_run else {}
+        return "training" in values and _pop_format(values, paths.config) < RUN_FORMAT
+    return False
 
 
-def is_saved_by_0_4(path: Path) -> bool:
-    """Return whether a config.yaml that `load_saved_config` can read is from 0.4.0."""
-    return not _pop_format(_read_mapping(path), path)
-
-
-def _pop_format(values: dict[str, Any], path: Path | str) -> bool:
-    """Remove the format number, and return whether there was one. Raises ConfigError if it is not `RUN_FORMAT`."""
-    if "format" not in values:
-        return False
-    number = values.pop("format")
-    if number != RUN_FORMAT:
+def _pop_format(values: dict[str, Any], path: Path | str) -> int:
+    """Remove and return the format number, or 0 if there is none. Raises ConfigError if it is unknown."""
+    number = values.pop("format", 0)
+    if number not in range(RUN_FORMAT + 1):
         raise ConfigError(
-            f"{path} has format {short_repr(number)}, and this version reads {RUN_FORMAT}; upgrade raftdiff"
+            f"{path} has format {short_repr(number)}, and this version reads up to {RUN_FORMAT}; upgrade raftdiff"
         )
-    return True
+    return int(number)
 
 
-def _pop_removed_settings(values: dict[str, Any]) -> dict[str, object]:
-    """Remove the settings in `REMOVED_SINCE_0_4`, and return their values by dotted key."""
+def _drop_removed_settings(values: dict[str, Any], *, only_null: bool = False) -> list[str]:
+    """Remove the `REMOVED_SETTINGS` in place, and return the keys of those that were set."""
     algorithm = values.get("algorithm")
-    had_removed_options = isinstance(algorithm, dict) and algorithm.get("name", "raft") in ("raft", "nft", "ram")
-    removed = {}
-    for key in REMOVED_SINCE_0_4:
+    is_plugin = isinstance(algorithm, dict) and ":" in str(algorithm.get("name"))
+    dropped = []
+    for key in REMOVED_SETTINGS:
+        if is_plugin and key.startswith("algorithm.options."):  # it may use the same name
+            continue
         *section_names, name = key.split(".")
         section: object = values
         for section_name in section_names:
             section = section.get(section_name) if isinstance(section, dict) else None
-        is_of_plugin = key.startswith("algorithm.") and not had_removed_options  # it may use the same name
-        if isinstance(section, dict) and name in section and not is_of_plugin:
-            removed[key] = section.pop(name)
-    return removed
-
-
-def _upgrade_from_0_4(values: dict[str, Any]) -> None:
-    """Write out what 0.4.0 did where it had no setting, so that the run resumes with the method that it began with."""
-    _pop_removed_settings(values)
-    match values:
-        case {"evaluation": {"min_diversity": None} as evaluation}:
-            evaluation["min_diversity"] = 0.5
-    match values:
-        case {"sampling": {"trajectory_steps": steps} as sampling, "model": dict(model), "algorithm": {"name": name}}:
-            del sampling["trajectory_steps"]
-            if model.get("modality") == "image":
-                if name not in ("policy-gradient", "reward-gradient"):  # which alone used the setting
-                    steps = sampling.get("num_inference_steps")
-                sampling["rollout_steps"] = steps
-                _keep_published_ocr_rule(values)
-                if name == "policy-gradient" and values["training"].get("batch_size") is None:
-                    values["training"]["batch_size"] = 8  # a fixed learning rate turned its recipe off
-
-
-def _keep_all_policy_gradient_steps(values: dict[str, Any]) -> None:
-    """Write out that policy gradients up to 0.5.0 sampled in all denoising steps, and trained on all."""
-    match values:
-        case {
-            "algorithm": {"name": "policy-gradient", "options": dict(options)},
-            "model": {"modality": modality},
-            "sampling": dict(sampling),
-        } if "timestep_fraction" not in options:
-            options["timestep_fraction"] = 1.0
-            if modality == "image":
-                sampling["rollout_steps"] = sampling.get("rollout_steps") or sampling.get("num_inference_steps")
-
-
-def _keep_published_ocr_rule(values: dict[str, Any]) -> None:
-    """Give each `ocr` reward the only rule that 0.4.0 had."""
-    match values:
-        case {"rewards": list(trained), "evaluation": {"held_out_rewards": list(held_out)}}:
-            for reward in (*trained, *held_out):
-                match reward:
-                    case {"name": "ocr", "options": dict(options)}:
-                        options.setdefault("rule", "flow-grpo")
+        if not isinstance(section, dict) or (only_null and section.get(name) is not None):
+            continue
+        if section.pop(name, None):
+            dropped.append(key)
+    return dropped
 
 
 def _read_mapping(path: Path | str) -> dict[str, Any]:

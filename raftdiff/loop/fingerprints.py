@@ -15,12 +15,12 @@ from pathlib import Path
 
 import torch
 
+from raftdiff.config.loading import RUN_FORMAT
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ChangedRunError, DataError, ResumeError, WeightsError, truncate
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Sample
-from raftdiff.functional.evaluation import VELOCITY_NORM
 from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.checks import Check, report_check
 from raftdiff.runtime.distributed import all_gather, broadcast
@@ -149,8 +149,7 @@ def hash_base_evaluation(run: Run, guidance_scale: float) -> str:
             "evaluation": {"seeds_per_prompt"},
         }
     )
-    # Samples that were cached up to 0.4.0 have another prediction norm.
-    return _hash([VELOCITY_NORM, settings, guidance_scale, run.policy.fingerprint(), _evaluation_fingerprints(run)])
+    return _hash([RUN_FORMAT, settings, guidance_scale, run.policy.fingerprint(), _evaluation_fingerprints(run)])
 
 
 def _changed_names(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:

@@ -11,9 +11,7 @@ from pathlib import Path
 from raftdiff.config.loading import (
     diff_configs,
     dump_saved_config,
-    find_removed_settings,
     is_immutable,
-    is_saved_by_0_4,
     load_saved_config,
 )
 from raftdiff.config.open_settings import fill_open_settings, list_default_options
@@ -275,7 +273,6 @@ def _check_settings(run: Run, checkpoint: Checkpoint | None) -> None:
     # The file in the run folder may have been edited; that of the checkpoint has the settings it was made with.
     original_path = RunPaths(checkpoint.folder if checkpoint else folder).config
     differences = _diff_settings(run, original_path)
-    _check_removed_settings(run, original_path)
     if checkpoint and run.config.rounds < checkpoint.round:
         raise ResumeError(f"{folder} has finished {checkpoint.round} rounds: resume it with at least as many --rounds")
 
@@ -288,17 +285,6 @@ def _check_settings(run: Run, checkpoint: Checkpoint | None) -> None:
         raise ChangedRunError(f"{folder} was started with different settings ({'; '.join(forbidden)}): restore them")
     for change in changes.values():
         run.display.log(mask_passwords(f"resuming with {change}"))
-
-
-def _check_removed_settings(run: Run, original_path: Path) -> None:
-    """Log the removed settings that only stopped a run of 0.4.0, and raise ResumeError for those that trained it."""
-    for key, value in find_removed_settings(original_path).items():
-        if not key.startswith("evaluation."):
-            raise ResumeError(
-                f"{run.config.folder} was trained with {key}, which was removed: resume it with raftdiff 0.4.0, or "
-                f"start a new run with adapter.init_from: {run.config.paths.lora}"
-            )
-        run.display.log(f"resuming without {key}: {value}, which was removed")
 
 
 def _diff_settings(run: Run, original_path: Path) -> dict[str, tuple[object, object]]:
@@ -318,8 +304,6 @@ def _get_reason_to_repeat_round(session: Session, checkpoint: Checkpoint) -> str
     It must if it needs samples from the model before the round, which is no longer available.
     """
     run = session.run
-    if is_saved_by_0_4(RunPaths(checkpoint.folder).config):
-        return "raftdiff 0.4.0 divided it into other batches"
     if "sampling.samples_per_prompt" in _diff_settings(run, RunPaths(checkpoint.folder).config):
         return "sampling.samples_per_prompt has changed"
     reports = parse_metrics(checkpoint.file(session.paths.metrics.name), session.paths.metrics)

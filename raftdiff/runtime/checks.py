@@ -122,5 +122,5 @@ def compute_rounding_limit(machine_epsilon: float) -> float:
 
 
 def read_checks(meta: Mapping[str, Any]) -> tuple[Check, ...]:
-    """Return the checks that the `meta` of a checkpoint records. Those of 0.4.0 have none."""
+    """Return the checks that the `meta` of a checkpoint records, if any."""
     return tuple(Check(**values) for values in meta.get("checks", ()))

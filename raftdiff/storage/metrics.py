@@ -60,7 +60,6 @@ def parse_metrics(data: bytes, path: Path) -> list[RoundReport]:
     for number, line in enumerate(data.splitlines(), start=1):
         try:
             values = json.loads(line)
-            _rename_old_keys(values)
             reports.append(_get_report_adapter().validate_python(_null_to_nan(values)))
         except (ValueError, RecursionError) as error:  # pydantic's errors are ValueErrors
             reason = " ".join(str(error).split())[:200]
@@ -139,13 +138,6 @@ def _restore_hint(path: Path) -> str:
 @cache
 def _get_report_adapter() -> pydantic.TypeAdapter[RoundReport]:
     return pydantic.TypeAdapter(RoundReport)
-
-
-def _rename_old_keys(values: object) -> None:
-    """Update a parsed line of 0.4.0, in which `Phase.lr_scale` is `learning_rate`. A resumed run has lines of both."""
-    phase = values.get("phase") if isinstance(values, dict) else None
-    if isinstance(phase, dict) and "learning_rate" in phase:
-        phase["lr_scale"] = phase.pop("learning_rate")
 
 
 def _null_to_nan(value: object) -> object:

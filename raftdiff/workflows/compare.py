@@ -12,7 +12,7 @@ from raftdiff.assembly.prompts import build_prompts
 from raftdiff.assembly.resolve import create_algorithm, resolve
 from raftdiff.assembly.triggers import resolve_triggers
 from raftdiff.config.comparison import CompareConfig, load_compare_config
-from raftdiff.config.loading import diff_configs, load_saved_config
+from raftdiff.config.loading import diff_configs, has_earlier_format, load_saved_config
 from raftdiff.config.open_settings import close_triggers, fill_open_settings
 from raftdiff.config.paths import expand_path
 from raftdiff.config.schema import RunConfig
@@ -81,8 +81,9 @@ def compare_methods(
         run_config = resolve_dtypes(resolve(given_config, allow_code=allow_code), device)  # as it is saved
         saved_path = run_config.paths.config
         is_started = saved_path.exists()
-        # A run of 0.4.0 lacks the options that were added since.
-        saved_config = resolve(load_saved_config(saved_path), allow_code=allow_code) if is_started else run_config
+        if has_earlier_format(run_config.paths):
+            raise ResumeError(f"{run_config.folder} holds a run of an earlier version; give the comparison a new name")
+        saved_config = load_saved_config(saved_path) if is_started else run_config
         if changes := diff_configs(saved_config, run_config):
             raise ResumeError(
                 f"{run_config.folder} holds a run with other settings ({', '.join(changes)}); give the comparison a "

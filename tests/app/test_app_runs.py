@@ -24,9 +24,9 @@ from raftdiff.app.state import AppConfig, AppState, load_app_state
 from raftdiff.app.tabs import pages
 from raftdiff.app.tabs.lora import LoraTab, describe_stage
 from raftdiff.app.workspace import Workspace
-from raftdiff.config.loading import dump_saved_config
+from raftdiff.config.loading import RUN_FORMAT, dump_saved_config
 from raftdiff.config.schema import ModelConfig, RewardConfig
-from raftdiff.core.errors import ConfigError, WeightsError
+from raftdiff.core.errors import ConfigError, ResumeError, WeightsError
 from raftdiff.reporting.charts import build_round_curves
 from raftdiff.reporting.display import STAGE_FILE_ENV, create_display
 from raftdiff.storage.lock import RunLock
@@ -82,6 +82,16 @@ def test_keep_improving_adds_rounds_once(tab):
     with pytest.raises(ConfigError, match="still waiting"):
         click(tab, "improve", "first")
     assert ">finished<" in click(tab, "stop", "first")
+
+
+@pytest.mark.parametrize("action", ["improve", "resume"])
+def test_run_of_an_earlier_version_is_shown_and_says_how_to_continue(tab, action):
+    run = tab.workspace.runs.open("first")
+    run.paths.config.write_text(dump_saved_config(run.config).replace(f"format: {RUN_FORMAT}", "format: 1"))
+    assert run.result.verdict.summary in show(tab, "first")
+    with pytest.raises(ResumeError, match="init_from"):
+        click(tab, action, "first")
+    assert tab.queue.get_status("first") == "finished"
 
 
 def test_keep_improving_works_after_a_stop_in_its_first_round(tab):

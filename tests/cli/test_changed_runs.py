@@ -132,11 +132,11 @@ def test_only_derived_values_follow_an_edit(write_run_config, options, pairs_per
     assert [report.selected / 2 for report in read_metrics(folder / "metrics.jsonl")[1:]] == pairs_per_prompt
 
 
-@pytest.mark.parametrize("file", ["config.yaml", "given.yaml"])  # as `resume` and `align` have them
-def test_run_keeps_the_defaults_of_the_version_that_started_it(write_run_config, monkeypatch, file):
+def test_run_keeps_the_defaults_of_the_version_that_started_it(write_run_config, monkeypatch):
     folder = train(write_run_config(adapter={"rank": None}))
     monkeypatch.setitem(DEFAULTS, "adapter.rank", 3)
-    assert resolve(prepare_resume(load_config(folder / file))).adapter == load_config(folder / "config.yaml").adapter
+    saved = load_config(folder / "config.yaml")
+    assert resolve(prepare_resume(saved)).adapter == saved.adapter
 
 
 def run_advised_command(folder: Path) -> Path:

@@ -60,14 +60,13 @@ def test_metrics_round_trip(tmp_path):
     assert read_metrics(path) == reports
 
 
-def test_lr_scale_is_read_from_metrics_of_0_4_0(tmp_path):
+def test_unknown_keys_in_metrics_of_earlier_versions_are_ignored(tmp_path):
     path = tmp_path / "metrics.jsonl"
     append_metrics(path, make_round_report(0))
     old_line = json.loads(path.read_text())
     old_line["phase"] = {"sampled_round": 0, "improve": 0, "learning_rate": 0.5, "state": {}}
     path.write_text(json.dumps(old_line) + "\n")
-    append_metrics(path, dataclasses.replace(make_round_report(1), phase=Phase(sampled_round=1, lr_scale=0.25)))
-    assert [report.phase.lr_scale for report in read_metrics(path)] == [0.5, 0.25]
+    assert read_metrics(path)[0].phase == Phase(sampled_round=0)
 
 
 def test_nonfinite_metrics_are_json_null(tmp_path):

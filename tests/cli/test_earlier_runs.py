@@ -1,0 +1,78 @@
+"""Runs of earlier versions do not resume, but their LoRAs and reports stay usable."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+from pathlib import Path
+
+import pytest
+import yaml
+
+import raftdiff
+from raftdiff.config.comparison import merge_settings
+from raftdiff.config.overrides import read_run_config
+from raftdiff.core.errors import ResumeError
+from support.cli import run_cli, run_cli_failing
+
+pytestmark = pytest.mark.integration
+
+SAVED_SETTINGS = {
+    "0.4.0": {"sampling": {"draft": {"steps": 1}}, "algorithm": {"options": {"norm_weight": 0.3}}},
+    "0.5.0": {"format": 1},
+}
+
+
+@pytest.fixture(params=SAVED_SETTINGS)
+def earlier_run(request, finished_run: Path, tmp_path: Path) -> Path:
+    """A moved copy of a run, with the format and the removed settings of an earlier version."""
+    folder = shutil.copytree(finished_run, tmp_path / "old")
+    for file in (folder / "config.yaml", folder / "given.yaml"):
+        values = yaml.safe_load(file.read_text())
+        del values["format"]
+        file.write_text(yaml.safe_dump(merge_settings(values, SAVED_SETTINGS[request.param])))
+    return folder
+
+
+def read_modification_times(folder: Path) -> dict[Path, int]:
+    return {path: path.stat().st_mtime_ns for path in folder.rglob("*")}
+
+
+def test_resume_changes_nothing_and_names_the_command_that_continues(earlier_run):
+    before = read_modification_times(earlier_run)
+    line = run_cli_failing("resume", earlier_run, code=1)
+    assert "LoRA still loads" in line
+    result = run_cli(*shlex.split(line.split("`")[-2])[1:], "--rounds=1")
+    assert result.code == 0, result.err
+    assert read_run_config(earlier_run.with_name("old-2")).adapter.init_from == str(earlier_run / "lora")
+    assert read_modification_times(earlier_run) == before
+
+
+def test_python_api_does_not_resume_either(earlier_run, model):
+    before = read_modification_times(earlier_run)
+    with pytest.raises(ResumeError, match="align.*init_from"):
+        raftdiff.align(model, reward="jpeg", prompts=["a", "b"], output=earlier_run.parent, name="old", resume=True)
+    with pytest.raises(ResumeError, match="init_from"):
+        raftdiff.run_rounds(raftdiff.build(read_run_config(earlier_run)), resume=True)
+    assert read_modification_times(earlier_run) == before
+
+
+def test_run_without_a_lora_is_told_to_start_again(earlier_run):
+    shutil.rmtree(earlier_run / "lora")
+    shutil.rmtree(earlier_run / "rounds")
+    assert "start again" in run_cli_failing("resume", earlier_run, code=1)
+
+
+def test_lora_loads_exports_and_is_evaluated(earlier_run, tmp_path):
+    for command in (
+        ["sample", "--lora", earlier_run, "--prompts=a", "--seeds=1", "--output", tmp_path / "images"],
+        ["export", earlier_run, "--format=kohya", "--output", tmp_path / "old.safetensors"],
+        ["evaluate", earlier_run],
+    ):
+        result = run_cli(*command)
+        assert result.code == 0, result.err
+
+
+def test_report_is_written_again(earlier_run):
+    (earlier_run / "report.html").unlink()
+    assert raftdiff.rewrite_report(earlier_run).report_path.is_file()

@@ -4,14 +4,11 @@
   arXiv:2211.09800) and MagicBrush (Zhang et al. 2023, arXiv:2306.10012).
 - `clip-directional` measures whether the image changed in the same direction as its caption (Gal et al. 2021,
   arXiv:2108.00946).
-- `background-lpips` measures whether the image is preserved outside a mask. Both images are set to black inside the
-  mask, as in PIE-Bench (Ju et al. 2023, arXiv:2310.01506).
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -20,14 +17,13 @@ import torch.nn.functional as F
 
 from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.errors import DataError
-from raftdiff.core.reward import ModelSize, PromptRequirement, Reward, SampleReward
+from raftdiff.core.reward import ModelSize, PromptRequirement, Reward
 from raftdiff.core.types import Modality, Prompt, Sample
 
 from . import outputs
 from .encoders import load_clip_encoder, load_image_encoder
 from .encoders.models import ImageEncoder
 from .encoders.sizes import list_encoder_sizes
-from .lpips import Lpips
 from .requirements import require, require_input_images
 
 
@@ -175,50 +171,3 @@ def _get_caption(sample: Sample, column: str) -> str:
             " image before and after the edit as columns of the prompt file; see its options `before` and `after`"
         )
     return caption
-
-
-class BackgroundLpipsReward(SampleReward):
-    """Background preservation: minus the LPIPS distance between the edited and the input image outside the mask."""
-
-    name = "background-lpips"
-    modality: Modality = "image"
-
-    def __init__(self, weights: str | Path, *, mask: str = "mask_image", device: str = "cpu") -> None:
-        """Load LPIPS.
-
-        Args:
-            weights: the folder of the published weights. See `Lpips`.
-            mask: the name of the pipeline argument for the mask, which is white where the image should change.
-            device: device of the model.
-
-        Raises:
-            WeightsError: a file is missing or contains other weights.
-        """
-        self._mask_argument = mask
-        self.requirement = self.get_requirement({"mask": mask})
-        self._lpips = Lpips(weights, device=device)
-        self.weights_from = self._lpips.weights_from
-        self.models = self._lpips.models
-
-    @classmethod
-    def get_requirement(cls, options: Mapping[str, Any]) -> PromptRequirement | None:
-        """Require the input image and the mask. See `Reward.get_requirement`."""
-        return require_input_images("image", options["mask"])
-
-    def score_sample(self, sample: Sample) -> float:
-        """Return the negative LPIPS distance, which is at most 0. See `SampleReward.score_sample`.
-
-        Raises:
-            DataError: the prompt has no input image or mask of the same size as the edited image.
-        """
-        after = outputs.get_pixels(sample)
-        before = outputs.get_input_pixels(sample)
-        mask = outputs.get_input_pixels(sample, self._mask_argument)
-        if not after.shape == before.shape == mask.shape:
-            sizes = ", ".join(f"{image.shape[2]}x{image.shape[1]}" for image in (after, before, mask))
-            raise DataError(f"the edited image, input image and mask must have the same size, but they have {sizes}")
-        is_background = mask < 128  # the mask is uint8, and black where the image should stay
-        masked_samples = [replace(sample, image=image * is_background) for image in (after, before)]
-        after_D, before_D = self._lpips(masked_samples)
-        # The features are scaled so that their squared Euclidean distance is LPIPS.
-        return -float((after_D - before_D).square().sum())

@@ -179,7 +179,7 @@ class BatchedFeatures(Features):
         self._batcher = AdaptiveBatcher(
             batch_size,
             "samples whose diversity is measured at once (sampling.batch_size)",
-            "remove evaluation.lpips, or set `device: cpu` for the reward that has the features",
+            "set `device: cpu` for the reward that has the features",
         )
 
     def __call__(self, samples: Sequence[Sample]) -> torch.Tensor:

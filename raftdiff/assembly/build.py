@@ -18,7 +18,7 @@ from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RewardConfig, R
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.policy import Sampler
 from raftdiff.core.registry import POLICIES
-from raftdiff.core.reward import Features, Reward, WeightedReward
+from raftdiff.core.reward import Reward, WeightedReward
 from raftdiff.core.types import Prompt
 from raftdiff.data.captions import TrainingData
 from raftdiff.data.lora_headers import parse_tag_counts
@@ -202,7 +202,6 @@ def build(
         algorithm=algorithm,
         rewards=scorers.trained,
         held_out_rewards=scorers.held_out,
-        features=scorers.features,
         prompts=prompts,
         held_out=held_out,
         initial_tags=parse_tag_counts(read_lora_header(config.adapter.init_from)) if config.adapter.init_from else None,
@@ -356,7 +355,6 @@ class _Scorers(NamedTuple):
 
     trained: list[WeightedReward]
     held_out: list[WeightedReward]
-    features: Features | None
 
 
 def _build_scorers(
@@ -391,11 +389,7 @@ def _build_scorers(
             while_loading.add(weighted.reward.models, "rewards")
     with while_loading:
         held_out = [make_reward(reward) for reward in config.evaluation.held_out_rewards]
-    if config.evaluation.lpips is None:
-        return _Scorers(trained, held_out, features=None)
-    from raftdiff.reward_models.lpips import Lpips
-
-    return _Scorers(trained, held_out, Lpips(config.evaluation.lpips, device=str(device)))
+    return _Scorers(trained, held_out)
 
 
 def _offload_scorers(offloading: OffloadManager, scorers: _Scorers) -> None:
@@ -403,8 +397,6 @@ def _offload_scorers(offloading: OffloadManager, scorers: _Scorers) -> None:
         offloading.add(weighted.reward.models, "rewards")
     for weighted in scorers.held_out:
         offloading.add(weighted.reward.models, "held_out_rewards", on_disk=True)  # only evaluations use them
-    if scorers.features is not None:
-        offloading.add(scorers.features.models, "rewards")
 
 
 def _serialize_scheduler(pipeline: object) -> str | None:

@@ -35,6 +35,7 @@ REMOVED_SETTINGS = {
     "sampling.trajectory_steps": "it is now called sampling.rollout_steps",
     "evaluation.on_reward_hacking": "a run always warns, and evaluation.early_stopping decides whether it stops early",
     "evaluation.plateau_rounds": "evaluation.early_stopping stops a run whose reward gives no signal",
+    "evaluation.lpips": "`diversity: true` on a clip reward measures diversity with its embeddings",
     "algorithm.options.norm_weight": "reference_weight keeps the model near its base",
     "algorithm.options.anchor_below": "reference_weight keeps the model near its base",
 }
@@ -376,7 +377,6 @@ IMMUTABLE_SETTINGS = (
     "evaluation.prompts",
     "evaluation.seeds_per_prompt",
     "evaluation.held_out_rewards",
-    "evaluation.lpips",
     "evaluation.guidance_scales",
     "evaluation.full_size",
     "training.optimizer",

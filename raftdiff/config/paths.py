@@ -29,7 +29,6 @@ PATH_SETTINGS = (
     "algorithm.teacher",
     "sampling.vllm.adapter_folder",
     "evaluation.prompts",
-    "evaluation.lpips",
     "data.path",
     "remote_uri",
 )

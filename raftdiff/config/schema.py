@@ -572,9 +572,6 @@ class EvaluationConfig(BaseConfig):
     held_out_rewards: RewardConfigList = []
     """Rewards that are measured but never trained on. If one falls while the trained reward rises, the reward is being
     hacked. Statistics such as `jpeg` are only shown (docs/troubleshooting.md#reward-hacking)."""
-    lpips: Annotated[str | None, IMAGE_ONLY] = None
-    """Folder with the published weights of LPIPS, which then measures diversity instead of pixels
-    (docs/rewards.md#diversity)."""
     guidance_scales: Annotated[OneOrMany[NonNegativeFloat], IMAGE_ONLY] = []
     """Guidance scales to evaluate at; the sampling scale if empty. The first one decides which round is the best,
     and the verdict reads all."""

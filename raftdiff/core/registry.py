@@ -332,7 +332,6 @@ REWARDS = Registry(
         "reference-similarity": "raftdiff.reward_models.reference_similarity:ReferenceSimilarityReward",
         "input-similarity": "raftdiff.reward_models.editing:InputSimilarityReward",
         "clip-directional": "raftdiff.reward_models.editing:ClipDirectionalReward",
-        "background-lpips": "raftdiff.reward_models.editing:BackgroundLpipsReward",
         "classifier": "raftdiff.reward_models.content.classes:ClassifierReward",
         "balance": "raftdiff.reward_models.content.classes:BalanceReward",
         "geneval": "raftdiff.reward_models.content.geneval:GenEvalReward",

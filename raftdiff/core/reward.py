@@ -21,8 +21,8 @@ from .errors import ConfigError
 from .fields import FrameSelection
 from .types import Modality, Prompt, Sample
 
-DistanceMetric = Literal["rms", "cosine", "squared"]
-"""Distance between feature vectors: root mean square difference, one minus the cosine, or squared distance."""
+DistanceMetric = Literal["rms", "cosine"]
+"""Distance between feature vectors: root mean square difference, or one minus the cosine."""
 
 
 @dataclass(frozen=True, kw_only=True)

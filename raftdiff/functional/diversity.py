@@ -113,8 +113,7 @@ def pairwise_distance(feature_KD: torch.Tensor, metric: DistanceMetric) -> float
 
     Args:
         feature_KD: the features of K samples, [K, D], on the CPU.
-        metric: `rms` is the root mean square difference along D, `cosine` is one minus the cosine similarity (0 to 2),
-            and `squared` is the squared Euclidean distance.
+        metric: `rms` is the root mean square difference along D, `cosine` is one minus the cosine similarity (0 to 2).
 
     Returns:
         The mean distance, or NaN for fewer than two rows.
@@ -124,7 +123,7 @@ def pairwise_distance(feature_KD: torch.Tensor, metric: DistanceMetric) -> float
     rows = feature_KD.double().numpy()
     if metric == "rms":
         return float(pdist(rows, "euclidean").mean() / math.sqrt(rows.shape[1]))
-    return float(pdist(rows, "cosine" if metric == "cosine" else "sqeuclidean").mean())
+    return float(pdist(rows, "cosine").mean())
 
 
 def compute_diversity(samples: Sequence[Sample], features: Features | None = None) -> float:

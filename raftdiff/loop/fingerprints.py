@@ -123,8 +123,6 @@ def _evaluation_fingerprints(run: Run) -> dict[str, str]:
         "the metadata of the evaluation prompts": _hash({prompt.id: prompt.metadata for prompt in run.held_out}),
     }
     fingerprints |= _name_components(run.policy.component_fingerprints())
-    if run.features is not None and run.features.weights_from:
-        fingerprints["the weights that measure diversity (evaluation.lpips)"] = _hash(run.features.weights_from)
     return fingerprints
 
 

@@ -71,7 +71,7 @@ def test_settings_take_path_objects():
             model={"path": convert("model"), "loras": convert("style.safetensors")},
             prompts={"source": convert("prompts.txt")},
             algorithm={"name": "raft", "teacher": convert("teacher")},
-            evaluation={"prompts": convert("held-out.txt"), "lpips": convert("lpips")},
+            evaluation={"prompts": convert("held-out.txt")},
         )
 
     assert build(Path) == build(str)

@@ -52,7 +52,6 @@ PROMPTS = {
         ("text-similarity", {}, list(PROMPTS)),
         ("input-similarity", {}, ["edit", "full edit"]),
         ("clip-directional", {"before": "a", "after": "b"}, ["full edit"]),
-        ("background-lpips", {"weights": "nowhere"}, ["full edit"]),
         ("vqa-score", {"inputs": ["image"]}, ["edit", "full edit"]),
         ("written-score", {"model": "a", "question": "b", "inputs": ["mask_image"]}, ["full edit"]),
         ("shapes-oracle", {}, ["shapes"]),

@@ -7,7 +7,6 @@ import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from raftdiff.config.loading import has_earlier_format, load_checkpoint_config, load_given_config
 from raftdiff.config.overrides import read_run_config
@@ -18,8 +17,7 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.storage.files import read_meta, verify_manifest
 from raftdiff.storage.metrics import is_finished
 
-if TYPE_CHECKING:
-    from .run import Run
+from .run import Run
 
 SHAPE_SETTINGS = {"method", "rank", "targets", "text_encoders"}  # of `adapter`; `init_from` cannot change them
 

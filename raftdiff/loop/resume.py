@@ -47,6 +47,7 @@ from .fingerprints import (
 )
 from .initial_lora import keep_initial_lora
 from .kept_samples import discard_old_samples
+from .new_run_advice import check_run_format
 from .references import set_baselines
 from .run import Display, Run, Session
 from .sampling import choose_prompts, count_stored, make_round_jobs
@@ -212,7 +213,12 @@ def back_up_run(session: Session) -> Iterator[None]:
 
 @contextmanager
 def explain_how_to_resume(run: Run) -> Iterator[None]:
-    """Context manager that adds the command that continues the run to errors after which that helps."""
+    """Context manager that adds the command that continues the run to errors after which that helps.
+
+    Raises:
+        ResumeError: on entering, the folder has a run of an earlier format. Enter this before locking the folder.
+    """
+    check_run_format(run.config.folder, has_user_objects=run.has_user_objects)
     paths = run.config.paths
     try:
         yield

@@ -35,7 +35,6 @@ from raftdiff.storage.lock import RunLock
 from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
 
-from .new_run_advice import check_run_format
 from .trainer import Trainer
 
 logger = logging.getLogger(__name__)
@@ -300,7 +299,6 @@ class Session:
 @contextmanager
 def open_session(run: Run) -> Iterator[Session]:
     """Context manager that locks the run folder, handles stop signals, offloads frozen models, and logs checks."""
-    check_run_format(run.config.folder, has_user_objects=run.has_user_objects)  # the lock would write to the folder
     lock = RunLock(run.config.folder) if run.accelerator.is_main_process else None
     log_checks = run.checks.activate(strict=run.config.strict_checks)
     with lock or nullcontext(), handle_stop_signals() as stop, detect_lost_peers(), run.offloading, log_checks:

@@ -448,7 +448,7 @@ def test_scheduler_override_inherits_flow_shift():
 
 @pytest.mark.integration
 @every_family
-def test_step_step_kl_is_kl_from_sampled_step(family: str):
+def test_step_kl_is_kl_from_sampled_step(family: str):
     """Whose mean is found from the sample's seed alone."""
     policy = make_perturbed_policy(family)
     samples = generate_samples(policy, family)

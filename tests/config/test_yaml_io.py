@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 
 from raftdiff.cli.main import main
-from raftdiff.config.loading import load_config
+from raftdiff.config.loading import RUN_FORMAT, load_config
 from raftdiff.config.yaml_io import MAX_DEPTH, MAX_NUMBER_LENGTH, parse_yaml, read_yaml
 from raftdiff.core.errors import ConfigError
 
@@ -124,7 +124,7 @@ def test_large_invalid_value_is_truncated_in_error(tmp_path, key):
 def test_commands_report_invalid_yaml_in_one_line(tmp_path, capsys, arguments):
     text = "a: 1\na: 2\n"
     (tmp_path / "file.yaml").write_text(text, encoding="utf-8")
-    for name, content in (("run", "format: 1\n"), ("corrupt", text)):
+    for name, content in (("run", f"format: {RUN_FORMAT}\n"), ("corrupt", text)):
         (tmp_path / name).mkdir()
         (tmp_path / name / "config.yaml").write_text(content, encoding="utf-8")
     places = {"file": tmp_path / "file.yaml", "run": tmp_path / "run", "corrupt": tmp_path / "corrupt", "text": text}

@@ -30,7 +30,6 @@ PATH_SETTINGS = (
     "sampling.vllm.adapter_folder",
     "evaluation.prompts",
     "evaluation.other_prompts",
-    "evaluation.lpips",
     "data.path",
     "remote_uri",
 )

@@ -18,7 +18,8 @@ from raftdiff.core.types import Sample
 THUMBNAIL_SIZE = 32  # height and width at which pixels are compared
 MAX_COMPARED_SAMPLES = 128  # of which all pairs are compared
 MAX_LABEL_WORDS = 2
-MIN_EDGE_CONTRAST = 0.1  # between neighboring pixels of a thumbnail, 0 to 1 (benchmarks/log.md)
+# Between neighboring pixels of a thumbnail, 0 to 1 (benchmarks/log.md, "more attempts to fool the verdict").
+MIN_EDGE_CONTRAST = 0.1
 
 Signature = np.ndarray | set[object]
 """What the distances of a sample are computed from: its pixels at 32x32, or the bigrams of its text."""
@@ -112,8 +113,7 @@ def pairwise_distance(feature_KD: torch.Tensor, metric: DistanceMetric) -> float
 
     Args:
         feature_KD: the features of K samples, [K, D], on the CPU.
-        metric: `rms` is the root mean square difference along D, `cosine` is one minus the cosine similarity (0 to 2),
-            and `squared` is the squared Euclidean distance.
+        metric: `rms` is the root mean square difference along D, `cosine` is one minus the cosine similarity (0 to 2).
 
     Returns:
         The mean distance, or NaN for fewer than two rows.
@@ -123,7 +123,7 @@ def pairwise_distance(feature_KD: torch.Tensor, metric: DistanceMetric) -> float
     rows = feature_KD.double().numpy()
     if metric == "rms":
         return float(pdist(rows, "euclidean").mean() / math.sqrt(rows.shape[1]))
-    return float(pdist(rows, "cosine" if metric == "cosine" else "sqeuclidean").mean())
+    return float(pdist(rows, "cosine").mean())
 
 
 def compute_diversity(samples: Sequence[Sample], features: Features | None = None) -> float:

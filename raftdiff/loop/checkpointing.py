@@ -44,7 +44,6 @@ def save_checkpoint(session: Session, round: int, step: int, reports: Sequence[R
         "parts": sorted(state),
         "costs": [asdict(cost) for cost in costs],
         "rewards": get_reward_sources(run),
-        "diversity": run.features and run.features.weights_from,
         # For `rewrite_report`, which has neither the model nor the data. The run folder may have moved by then.
         "load_snippet": run.load_snippet.replace(str(session.paths.lora), PATH_PLACEHOLDER),
         "overlap_warning": run.overlap_warning,

@@ -192,7 +192,7 @@ def evaluate_all_scales(session: Session, round: int, base: Sequence[Evaluation]
     weights = session.reward_weights
     jobs = sampling.make_held_out_jobs(run.config, run.held_out)
     rewards = [*run.rewards, *run.held_out_rewards]
-    features = run.features or _find_features(rewards)
+    features = _find_features(rewards)
     if features is not None:
         features = BatchedFeatures(features, run.config.sampling.batch_size)
     judges = _find_judges(rewards, weights)

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import torch
 
+from raftdiff.config.loading import RUN_FORMAT
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ChangedRunError, DataError, ResumeError, WeightsError, truncate
 from raftdiff.core.layout import RunPaths
@@ -122,8 +123,6 @@ def _evaluation_fingerprints(run: Run) -> dict[str, str]:
         "the metadata of the evaluation prompts": _hash({prompt.id: prompt.metadata for prompt in run.held_out}),
     }
     fingerprints |= _name_components(run.policy.component_fingerprints())
-    if run.features is not None and run.features.weights_from:
-        fingerprints["the weights that measure diversity (evaluation.lpips)"] = _hash(run.features.weights_from)
     return fingerprints
 
 
@@ -148,7 +147,7 @@ def hash_base_evaluation(run: Run, guidance_scale: float) -> str:
             "evaluation": {"seeds_per_prompt", "num_interim_prompts"},
         }
     )
-    return _hash([settings, guidance_scale, run.policy.fingerprint(), _evaluation_fingerprints(run)])
+    return _hash([RUN_FORMAT, settings, guidance_scale, run.policy.fingerprint(), _evaluation_fingerprints(run)])
 
 
 def _changed_names(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:

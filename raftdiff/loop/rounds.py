@@ -11,7 +11,7 @@ from raftdiff.storage.metrics import read_metrics
 
 from . import early_stopping, evaluation, publishing, sampling, scoring, selection, time_limit, train_stage
 from .final_evaluation import complete_last_report
-from .new_run_advice import explain_new_run
+from .new_run_advice import check_run_format, explain_new_run
 from .prompt_encoding import encode_prompts_ahead
 from .resume import back_up_run, explain_how_to_resume, start_or_resume
 from .run import Run, Session, open_session
@@ -41,6 +41,7 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
         OutageError: the object store of `remote_uri` stayed unreachable.
         PeerError: another process of the run has exited or cannot be reached.
     """
+    check_run_format(run.config.folder, has_user_objects=run.has_user_objects)  # before the lock is written
     with explain_how_to_resume(run), open_session(run) as session:
         with explain_new_run(run):
             first_step = start_or_resume(session, resume=resume)

@@ -17,7 +17,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.policy import Policy, Sampler
 from raftdiff.core.references import ReferenceReward
-from raftdiff.core.reward import Features, WeightedReward
+from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Example, Prompt, RoundReport, StageCost
 from raftdiff.reporting.tracking import Tracker
 from raftdiff.runtime.batches import AdaptiveBatcher
@@ -106,8 +106,6 @@ class Run:
     """Rewards to train on; those with weight 0 are only reported."""
     held_out_rewards: Sequence[WeightedReward]
     """Rewards that are only measured in evaluations."""
-    features: Features | None = None
-    """Features to measure diversity with. By default those of the first reward that has any."""
     prompts: Sequence[Prompt]
     """The training prompts."""
     held_out: Sequence[Prompt]

@@ -63,7 +63,8 @@ def make_image_run(output: Path) -> Run:
     config = make_tiny_config(output, rounds=1, algorithm=RANKED_WITH_KL, training=TRAINING, evaluation=evaluation)
     run = make_pipeline_run(config)
     [sample] = run.policy.sample(run.prompts[:1], [0])
-    return replace(run, features=PixelFeatures(), held_out_data=[Example(sample=sample)])
+    run.rewards[0].reward.features = PixelFeatures()
+    return replace(run, held_out_data=[Example(sample=sample)])
 
 
 def make_language_run(output: Path) -> Run:
@@ -101,8 +102,8 @@ def expected_figures(tmp_path_factory) -> dict[str, dict[str, float]]:
 def test_stage_recovers_with_same_results(modality: str, stage: str, expected_figures, tmp_path: Path):
     run = RUNS[modality](tmp_path)
     limit = MemoryLimit(run, stage, max_rows=1)
-    if isinstance(run.features, PixelFeatures):
-        run.features.allocate = limit.allocate
+    if isinstance(features := run.rewards[0].reward.features, PixelFeatures):
+        features.allocate = limit.allocate
 
     result = run_rounds(run)
 

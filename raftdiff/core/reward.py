@@ -201,10 +201,6 @@ class Features(ABC):
 
     metric: DistanceMetric = "cosine"
     """The distance between two feature vectors."""
-    weights_from: str | None = None
-    """The source of its weights, which is recorded in checkpoints."""
-    models: Sequence[torch.nn.Module] = ()
-    """Its frozen models. See `Reward.models`."""
 
     @abstractmethod
     def __call__(self, samples: Sequence[Sample]) -> torch.Tensor:

@@ -9,7 +9,7 @@ from statistics import fmean
 from raftdiff.assembly.best_of_n import BestCandidate
 from raftdiff.core.types import Group, ScoredSample
 from raftdiff.functional.best_of_n import compute_kl_bound
-from raftdiff.functional.intervals import paired_interval
+from raftdiff.functional.intervals import two_way_interval
 from raftdiff.functional.selection import reward_key
 from raftdiff.runtime.terminal import Table
 
@@ -24,7 +24,7 @@ def build_results_table(winners: Sequence[BestCandidate]) -> Table:
 
     Returns:
         A table with a row for each reward and, if there are several, a last row for the combined reward. The 95%
-        interval is that of the gain, over prompts.
+        interval is that of the gain, over prompts and seeds.
     """
     table = Table("reward", "mean of all", "mean of the best", "gain", "95% interval")
     names: list[str | None] = list(dict.fromkeys(name for winner in winners for name in winner.scored.scores))
@@ -39,8 +39,9 @@ def build_results_table(winners: Sequence[BestCandidate]) -> Table:
             best_rewards.append(_get_reward(winner.scored, name))
             group_means.append(fmean(_get_reward(scored, name) for scored in winner.group.scored))
         gains = [best - mean for best, mean in zip(best_rewards, group_means, strict=True)]
-        gain = paired_interval(gains, prompt_ids)
-        interval = f"{gain.low:.4g} to {gain.high:.4g}" if gain.count > 1 else "one prompt: none"
+        first_seeds = [str(winner.group.samples[0].sample.seed) for winner in applicable]
+        gain = two_way_interval(gains, prompt_ids, first_seeds)
+        interval = "too few seeds" if math.isnan(gain.low) else f"{gain.low:.4g} to {gain.high:.4g}"
         # Standardized values have a mean of 0, up to rounding errors. Adding 0.0 turns -0.0 into 0.0.
         overall_mean = round(fmean(group_means), 9) + 0.0
         label = COMBINED_LABEL if name is None else name

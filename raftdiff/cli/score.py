@@ -15,7 +15,7 @@ from raftdiff.config.overrides import read_rewards
 from raftdiff.config.schema import DataConfig
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.user_data import load_texts, read_folder
-from raftdiff.functional.intervals import paired_interval
+from raftdiff.functional.intervals import two_way_interval
 from raftdiff.reward_models.requirements import describe_coverage
 from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.terminal import Console, Table
@@ -55,8 +55,9 @@ def run(args: Namespace, console: Console) -> None:
             prompts = [item.prompt for item in items.values()]
             for line in describe_coverage({reward.name: reward.requirement}, prompts, "samples"):
                 console.print(line)
-            interval = paired_interval(scores, [item.prompt.id for item in items.values()])
-            bounds = f"{interval.low:.4g} to {interval.high:.4g}"
+            seeds = [_label_seed(sample_id, item.prompt) for sample_id, item in items.items()]
+            interval = two_way_interval(scores, [prompt.id for prompt in prompts], seeds)
+            bounds = "too few seeds" if math.isnan(interval.low) else f"{interval.low:.4g} to {interval.high:.4g}"
             num_scored = sum(not math.isnan(score) for score in scores)
             table.add_row(reward.name, f"{interval.mean:.4g}", bounds, f"{num_scored}/{len(scores)}")
     console.print(table)
@@ -71,6 +72,12 @@ def run(args: Namespace, console: Console) -> None:
         rows = [[item.output, item.prompt.text, *item.scores] for item in items.values()]
     write_csv(file, header, rows)
     console.print(f"scores of each sample: {file}")
+
+
+def _label_seed(sample_id: str, prompt: Prompt) -> str:
+    """Label a sample by its `seed` column, which `raftdiff sample` writes. Without a seed, its label is unique."""
+    seed = prompt.metadata.get("seed")
+    return sample_id if seed in (None, "") else f"seed {seed}"
 
 
 def _read_texts(path: Path) -> Callable[[], Iterable[tuple[Sample, str]]]:

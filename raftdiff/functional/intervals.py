@@ -56,6 +56,49 @@ def paired_interval(
     return Interval(mean=mean, low=mean - half_width, high=mean + half_width, count=count)
 
 
+def two_way_interval(values: np.ndarray | Sequence[float], prompts: Sequence[str], seeds: Sequence[str]) -> Interval:
+    """Compute `paired_interval` for samples whose prompts may share seeds, and thus their noise.
+
+    The variance is clustered by both (Cameron, Gelbach and Miller, 2011), and is at least that of either clustering.
+    The one with fewer clusters gives the degrees of freedom.
+
+    Args:
+        values: [N]. NaN values are ignored.
+        prompts: [N], the prompt of each value.
+        seeds: [N], a label for the seed of each value.
+
+    Returns:
+        The mean over prompts with its 95% interval. The bounds are NaN if all prompts share a single seed.
+    """
+    interval = paired_interval(values, prompts)
+    present_N = ~np.isnan(values)
+    _, prompt_N = np.unique(np.asarray(prompts)[present_N], return_inverse=True)
+    unique_seeds, seed_N = np.unique(np.asarray(seeds)[present_N], return_inverse=True)
+    cells, cell_N = np.unique(prompt_N * len(unique_seeds) + seed_N, return_inverse=True)
+    if len(cells) == len(unique_seeds):  # no seed is shared
+        return interval
+    if len(unique_seeds) == 1:
+        return replace(interval, low=math.nan, high=math.nan)
+
+    weight_N = 1 / (interval.count * np.bincount(prompt_N)[prompt_N])
+    influence_N = weight_N * (np.asarray(values)[present_N] - interval.mean)
+
+    def count_clusters(cluster_N: np.ndarray) -> float:
+        """Return Kish's effective number, because a few seeds may have most of the samples, as after best-of-N."""
+        return max(2.0, 1 / np.square(np.bincount(cluster_N, weights=weight_N)).sum())
+
+    def compute_variance(cluster_N: np.ndarray) -> float:
+        count = count_clusters(cluster_N)
+        return np.square(np.bincount(cluster_N, weights=influence_N)).sum() * count / (count - 1)
+
+    by_prompt = compute_variance(prompt_N)
+    by_seed = compute_variance(seed_N)
+    variance = max(by_prompt + by_seed - compute_variance(cell_N), by_prompt, by_seed)
+    degrees_of_freedom = min(interval.count, count_clusters(seed_N)) - 1
+    half_width = float(scipy.special.stdtrit(degrees_of_freedom, 0.5 + CONFIDENCE_LEVEL / 2) * math.sqrt(variance))
+    return replace(interval, low=interval.mean - half_width, high=interval.mean + half_width)
+
+
 def gain_interval(
     gain_N: np.ndarray | Sequence[float], clusters: Sequence[str], *, level: float = CONFIDENCE_LEVEL
 ) -> Interval:

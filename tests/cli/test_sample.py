@@ -5,13 +5,17 @@ from __future__ import annotations
 import json
 import re
 import shutil
+from itertools import product
 from pathlib import Path
 
 import pytest
+import torch
 from PIL import Image
 from safetensors.torch import load_file, save_file
 
 from raftdiff.assembly.build import build
+from raftdiff.cli.sample import write_images, write_texts
+from raftdiff.core.types import Prompt, Sample
 from raftdiff.loop.rounds import run_rounds
 from support.cli import run_cli, run_cli_failing
 from support.tiny_runs import make_tiny_config
@@ -140,6 +144,24 @@ def test_score_uses_input_images_of_edits(tmp_path):
     kept, changed = (line.split(",") for line in (tmp_path / "scores.csv").read_text().splitlines()[1:])
     assert (kept[0], changed[0]) == ("red.png", "blue.png")
     assert float(kept[2]) == pytest.approx(1, abs=1e-4) and float(changed[2]) < 0.99
+
+
+@pytest.mark.parametrize("modality", ["image", "text"])
+def test_score_interval_covers_shared_seeds(tmp_path, modality):
+    samples = []
+    for prompt, seed in product("abcdefghijkl", range(4)):
+        image = torch.full((3, 8, 8), seed, dtype=torch.uint8)
+        samples.append(Sample(id=f"{prompt}{seed}", prompt=Prompt(text=prompt), seed=seed, image=image, text=str(seed)))
+    records = [{}] * len(samples)
+    if modality == "image":
+        path = write_images(tmp_path / "images", samples, records, columns=4).parent
+        source = "def value(images, prompts):\n    return [image.getpixel((0, 0))[0] for image in images]"
+    else:
+        path = write_texts(tmp_path, samples, records)
+        source = "def value(texts, prompts):\n    return [int(text) for text in texts]"
+    (tmp_path / "mine.py").write_text(source)
+    result = run_cli("score", path, "--reward", f"{tmp_path / 'mine.py'}:value", "--allow-code")
+    assert "-0.5543 to 3.554" in result.out, result.err  # Student's t interval of 0, 1, 2 and 3
 
 
 def test_score_uses_reference_column_of_texts(tmp_path):

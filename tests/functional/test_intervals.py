@@ -9,7 +9,13 @@ import pytest
 import scipy
 
 from raftdiff.core.types import Interval
-from raftdiff.functional.intervals import difference_interval, gain_interval, paired_interval, seeds_interval
+from raftdiff.functional.intervals import (
+    difference_interval,
+    gain_interval,
+    paired_interval,
+    seeds_interval,
+    two_way_interval,
+)
 
 
 def test_mean_skips_missing_values():
@@ -40,6 +46,30 @@ def test_clustered_interval_narrows_if_seeds_cancel():
     clusters = [str(i // 2) for i in range(20)]
     clustered, naive = paired_interval(values, clusters), paired_interval(values)
     assert clustered.high - clustered.low < 0.1 * (naive.high - naive.low)
+
+
+@pytest.mark.parametrize(("prompt_std", "seed_std"), [(0, 0), (3, 0), (0, 3), (1, 1), (3, 3)])
+@pytest.mark.parametrize("missing", [0.0, 0.3])
+def test_two_way_interval_holds_its_level_with_shared_seeds(prompt_std, seed_std, missing):
+    rng = np.random.default_rng(0)
+    prompts, seeds = np.indices((12, 4)).reshape(2, -1).astype(str).tolist()
+    covered = []
+    for _ in range(1000):
+        value_PS = rng.normal(0, prompt_std, (12, 1)) + rng.normal(0, seed_std, 4) + rng.normal(size=(12, 4))
+        value_PS[rng.random((12, 4)) < missing] = math.nan
+        interval = two_way_interval(value_PS.ravel(), prompts, seeds)
+        covered.append(interval.low < 0 < interval.high)
+    assert np.mean(covered) > 0.93
+
+
+@pytest.mark.parametrize("prompts", ["aabb", "aaaa"])
+def test_two_way_interval_is_over_prompts_if_no_seed_is_shared(prompts):
+    values = [1.0, 2.0, 4.0, 8.0]
+    assert two_way_interval(values, list(prompts), list("0123")) == paired_interval(values, list(prompts))
+
+
+def test_single_shared_seed_gives_no_interval():
+    assert math.isnan(two_way_interval([1.0, 2.0, 4.0], list("abc"), list("000")).low)
 
 
 def test_interval_matches_normal_approximation():

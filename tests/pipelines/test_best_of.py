@@ -175,12 +175,11 @@ def test_invalid_image_is_never_best():
 
 
 def test_table_compares_best_with_all():
-    found = select_best(
-        generate_candidates(ThreeWeights(), PROMPTS, [make_scripted_reward(1, 3, 5, 5)], n=2, groups_per_prompt=1)
-    )
+    reward = make_scripted_reward(1, 3, 5, 5, 1, 3, 5, 5)
+    found = select_best(generate_candidates(ThreeWeights(), PROMPTS, [reward], n=2, groups_per_prompt=2))
     console = Console(width=200, file=io.StringIO())
     console.print(build_results_table(found))
-    # The gains are 1 and 0, so the interval is 0.5 plus or minus 12.706 standard errors of 0.5.
+    # Both prompts gain 1 and 0 with the same seeds, so the interval is 0.5 plus or minus 12.706 standard errors of 0.5.
     assert console.file.getvalue().split("\n")[1].split() == ["made", "3.5", "4", "+0.5", "-5.853", "to", "6.853"]
 
 

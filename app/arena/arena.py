@@ -20,7 +20,8 @@ from raftdiff.core.types import Prompt
 from raftdiff.functional.intervals import MIN_COUNT
 from raftdiff.functional.preferences import choose_held_out_prompts
 
-from .leaderboard import Standing, compute_information_gain, compute_standings
+from .blind_test import Tally, tally_votes
+from .leaderboard import compute_information_gain
 from .votes import MAX_OPEN_PAIRS, Pair, PairSide, Vote, VoteStore
 
 NUM_PREFETCHED = 2  # pairs
@@ -77,9 +78,9 @@ class Arena:
         """Whether every pair compares `current_model` with its predecessor, because they have too few votes."""
         if self.current_model.name == BASE:
             return False
-        standing = self.compare_with_predecessor()
+        tally = self.compare_with_predecessor()
         min_prompts = min(MIN_COUNT, len(self.comparison_prompts))
-        return standing is None or standing.votes < NUM_BLIND_VOTES or standing.prompts < min_prompts
+        return tally.votes < NUM_BLIND_VOTES or tally.prompts < min_prompts
 
     def list_new_votes(self) -> list[Vote]:
         """Return the votes with a winner that `current_model` has not learned: for a LoRA, those on its own images."""
@@ -89,14 +90,14 @@ class Arena:
         current = self.models.compute_id(self.current_model)
         return [vote for vote in votes if current in (vote.left, vote.right)]
 
-    def compare_with_predecessor(self) -> Standing | None:
-        """Rate `current_model` by the votes between it and its predecessor. Returns None if there are none."""
+    def compare_with_predecessor(self) -> Tally:
+        """Count and test the votes between `current_model`, which must be a LoRA, and its predecessor."""
         previous = self.models.compute_id(self.predecessor)
         current = self.models.compute_id(self.current_model)
         votes = [vote for vote in self.votes.all() if {vote.left, vote.right} == {previous, current}]
         if len(self.prompts) == 1:  # seeds then take the place of prompts, as in a run's evaluation
             votes = [replace(vote, prompt=vote.token) for vote in votes]
-        return next((standing for standing in compute_standings(votes, previous) if standing.model == current), None)
+        return tally_votes(votes, current)
 
     def next_pair(self, rater: str = "") -> Pair | None:
         """Get a pair without generating images.

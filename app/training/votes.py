@@ -90,21 +90,21 @@ def _choose_prompt_settings(arena: Arena, template: RunConfig) -> dict[str, obje
 
 def describe_blind_test(arena: Arena) -> str:
     """Describe the result of the blind test, or ask for the votes that it lacks. Empty for the base model."""
-    standing = arena.compare_with_predecessor()
-    if arena.is_blind_test:
-        num_missing = max(1, NUM_BLIND_VOTES - (standing.votes if standing else 0))
-        return f"Blind test: vote on {num_missing} more to find out whether training helped."
-    if standing is None:
+    if arena.current_model.name == BASE:
         return ""
-    if standing.low > 0:
+    tally = arena.compare_with_predecessor()
+    if arena.is_blind_test:
+        num_missing = max(1, NUM_BLIND_VOTES - tally.votes)
+        return f"Blind test: vote on {num_missing} more to find out whether training helped."
+    if tally.outcome == "better":
         conclusion = "you prefer the LoRA"
-    elif standing.high < 0:
+    elif tally.outcome == "worse":
         conclusion = "it is worse; vote on more pairs, and train again"
-    elif standing.prompts < MIN_COUNT:  # more votes on the same prompts would not narrow the interval
-        conclusion = f"{standing.prompts} prompts are too few to tell; vote on at least {MIN_COUNT}"
+    elif tally.prompts < MIN_COUNT:  # more votes on the same prompts could not decide
+        conclusion = f"{tally.prompts} prompts are too few to tell; vote on at least {MIN_COUNT}"
     else:
         conclusion = "this may be chance; keep voting"
-    score = f"won {standing.wins} and lost {standing.losses} blind votes"
+    score = f"won {tally.wins} and lost {tally.losses} blind votes"
     text = f"“{arena.current_model.name}” {score} against “{arena.predecessor.name}”: {conclusion}."
     if arena.comparison_prompts != arena.held_out_prompts:
         text += " Few prompts are held out, so the test also used training prompts."

@@ -6,6 +6,8 @@ import math
 import os
 import select
 import signal
+from dataclasses import replace
+from functools import cache
 from pathlib import Path
 
 import numpy as np
@@ -14,7 +16,8 @@ import pytest
 import yaml
 from safetensors.torch import load_file
 
-from raftdiff.app.arena.arena import Arena
+from raftdiff.app.arena.arena import NUM_BLIND_VOTES, Arena
+from raftdiff.app.arena.blind_test import is_preferred, tally_votes
 from raftdiff.app.arena.leaderboard import (
     ELO_SCALE,
     compute_agreements,
@@ -294,6 +297,60 @@ def test_model_names_are_short_unless_ambiguous():
         "demo@2": "demo@2",
         "demo@3": "demo@3",
     }
+
+
+# ------------------------------------------------------------------------------------------------ blind test
+
+
+@pytest.mark.parametrize(
+    ("wins", "losses", "num_prompts", "num_pairs", "outcome"),
+    [
+        (18, 0, 6, 18, "better"),
+        (0, 18, 6, 18, "worse"),
+        (17, 3, 20, 20, "better"),
+        (16, 4, 20, 20, "open"),  # significant only for a voter who would not have continued
+        (18, 0, 5, 18, "open"),
+        (18, 0, 6, 6, "open"),  # three raters
+        (0, 0, 1, 1, "open"),
+        (3000, 0, 6, 3000, "better"),
+    ],
+)
+def test_blind_test_needs_enough_pairs_and_prompts(wins, losses, num_prompts, num_pairs, outcome):
+    votes = [
+        replace(make_vote("base", "lora", choice, prompt=str(index % num_prompts)), token=str(index % num_pairs))
+        for index, choice in enumerate(["right"] * wins + ["left"] * losses + ["tie"])
+    ]
+    tally = tally_votes(votes, "lora")
+    assert (tally.wins, tally.losses, tally.outcome) == (wins, losses, outcome)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("win_rates", "expected"),
+    [
+        ((0.5, 0.5), {20: 0.001, 50: 0.004, 100: 0.006, 500: 0.01}),
+        ((0.0, 1.0), {20: 0.004, 50: 0.018, 100: 0.031, 500: 0.052}),
+        ((0.7, 0.7), {20: 0.10, 50: 0.50, 100: 0.86}),
+        ((0.8, 0.8), {20: 0.41, 50: 0.94, 100: 1.0}),
+    ],
+)
+def test_blind_test_error_and_power(win_rates, expected):
+    """The table in docs/sdxl-votes.md. Each of V voters has a win rate from a range for each of P prompts."""
+    rng = np.random.default_rng(0)
+    rate_VP = rng.uniform(*win_rates, size=(4000, 12))
+    lead_VP = np.zeros(rate_VP.shape, dtype=int)
+    decided_V = np.zeros(len(rate_VP), dtype=bool)
+    decide = np.vectorize(cache(is_preferred))
+    found = {}
+    for count in range(1, max(expected) + 1):
+        prompt = count % rate_VP.shape[1]
+        lead_VP[:, prompt] += 2 * rng.binomial(1, rate_VP[:, prompt]) - 1
+        wins_V = (count + lead_VP.sum(1)) // 2
+        if count >= NUM_BLIND_VOTES:
+            decided_V |= decide(wins_V, count - wins_V, (lead_VP > 0).sum(1), (lead_VP < 0).sum(1))
+        if count in expected:
+            found[count] = decided_V.mean()
+    assert found == pytest.approx(expected, abs=0.005)
 
 
 # ------------------------------------------------------------------------------------------------ from votes to a LoRA

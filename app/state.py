@@ -60,9 +60,14 @@ class AppConfig:
     """If other machines can reach the app, the only folders in which a model can be named by its path."""
 
     @property
+    def is_exposed(self) -> bool:
+        """Whether other machines can reach the app, directly or through a proxy or tunnel."""
+        return self.host not in LOOPBACK or bool(self.allow_hosts)
+
+    @property
     def can_train(self) -> bool:
         """Whether the page may start runs, upload files and change the model."""
-        return self.host in LOOPBACK or self.allow_training
+        return not self.is_exposed or self.allow_training
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Literal
 
 from raftdiff.app.runs import RunIndex
-from raftdiff.app.security import LOOPBACK
 from raftdiff.app.state import AppConfig
 from raftdiff.assembly.checks import check_reward_coverage, check_run
 from raftdiff.assembly.prompts import build_prompts
@@ -154,7 +153,7 @@ class ConfigTemplates:
     def _check_allowed(self, path: str) -> None:
         """If other machines can reach the app, reject all but Hub ids and paths in `model_folders`."""
         config = self._app_config
-        if config.host in LOOPBACK and not config.allow_hosts:
+        if not config.is_exposed:
             return
         if HUB_ID.fullmatch(path) and not exists(path) and not is_single_file(path):
             return

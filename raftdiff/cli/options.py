@@ -419,7 +419,7 @@ def add_app_options(parser: ArgumentParser) -> None:
         action="append",
         default=[],
         metavar="NAME",
-        help="an additional host name to accept requests for, such as gpu.example.org; can be repeated",
+        help="another host name to accept, such as gpu.example.org, which requires a login; can be repeated",
     )
     parser.add_argument(
         "--config",
@@ -430,7 +430,7 @@ def add_app_options(parser: ArgumentParser) -> None:
         metavar="FILE",
         help="a configuration for new LoRAs, which takes precedence over the presets; can be repeated",
     )
-    parser.add_argument("--allow-training", action="store_true", help="allow starting runs even on a non-local address")
+    parser.add_argument("--allow-training", action="store_true", help="allow runs even with --host or --allow-host")
     parser.add_argument(
         "--model-folder",
         dest="model_folders",

@@ -181,18 +181,26 @@ def test_csp_blocks_external_resources_and_framing(app):
     assert headers.get("access-control-allow-origin") in (None, app.rstrip("/"))
 
 
-def test_public_host_requires_login(monkeypatch):
+@pytest.mark.parametrize(
+    "options", [{"host": "0.0.0.0"}, {"host": "192.168.1.5"}, {"host": "::"}, {"allow_hosts": ["proxy.example.org"]}]
+)
+def test_exposed_app_requires_login_and_disables_training(monkeypatch, tmp_path, options):
     monkeypatch.delenv("RAFTDIFF_APP_LOGIN", raising=False)
-    assert read_credentials("127.0.0.1") is None
-    for host in ("0.0.0.0", "192.168.1.5", "::", "gpu.example.org"):
-        with pytest.raises(ConfigError, match="needs a login"):
-            read_credentials(host)
+    config = server.AppConfig(runs=tmp_path, **options)
+    assert not config.can_train
+    with ExitStack() as stack, pytest.raises(ConfigError, match="needs a login"):
+        server.start(config, stack)
+
+
+def test_login_is_validated(monkeypatch):
+    monkeypatch.delenv("RAFTDIFF_APP_LOGIN", raising=False)
+    assert read_credentials(is_exposed=False) is None
     for login in ("user", "user:", ":password", "user:short"):
         monkeypatch.setenv("RAFTDIFF_APP_LOGIN", login)
         with pytest.raises(ConfigError, match="must have the form user:password"):
-            read_credentials("127.0.0.1")
+            read_credentials(is_exposed=False)
     monkeypatch.setenv("RAFTDIFF_APP_LOGIN", "user:pass:word")
-    login = read_credentials("0.0.0.0")
+    login = read_credentials(is_exposed=True)
     assert login == ("user", "pass:word")
 
 

@@ -29,10 +29,15 @@ from .state import AppConfig, deduplicate_name, is_same_model, load_app_state
 VOTES_FILE = "votes.sqlite"
 
 
+class DeviceBusyError(ConfigError):
+    """The model cannot be loaded, because a run needs its GPU."""
+
+
 class Workspace:
     """The runs, and the selected base model with its LoRAs and votes. All browsers share the selection.
 
-    The model of `config` is loaded immediately. One that is selected later replaces it when images are needed.
+    The model of `config` is loaded immediately, unless a run needs its GPU. One that is selected later replaces it
+    when images are needed.
 
     Raises:
         RaftdiffError: see `load_app_state` and `ModelManager`.
@@ -51,7 +56,12 @@ class Workspace:
         self._template: RunConfig | None = None  # has the selected model, unless that is the one of `config`
         self._uploads: list[LoraFile] = []
         self.vote_on(None)
-        self._arena: Arena | None = self._load_arena()
+        self.warnings: list[str] = []
+        self._arena: Arena | None = None
+        if self._is_gpu_reserved():
+            self.model = load_app_state(config, self.runs).model
+        else:
+            self._arena = self._load_arena()
         self._first_model = self.model
 
     def list_run_names(self) -> list[str]:
@@ -83,7 +93,11 @@ class Workspace:
         self._vote_prompts = list(prompts)
 
     def load(self) -> Arena:
-        """Return the arena of the selected model, which is loaded if needed. Callers must not keep it."""
+        """Return the arena of the selected model, which is loaded if needed. Callers must not keep it.
+
+        Raises:
+            DeviceBusyError: the model is not loaded, and a run needs its GPU.
+        """
         with self._lock:
             return self._arena or self.refresh()
 
@@ -91,6 +105,8 @@ class Workspace:
         """Like `load`, but also add the LoRAs of runs that have finished since, and apply `vote_on`."""
         with self._lock:
             if self._arena is None:
+                if self._is_gpu_reserved():
+                    raise DeviceBusyError("The GPU is training. Come back when the run ends, or stop it in My LoRAs.")
                 gr.Progress()(0.0, desc=f"Loading {self.model.path}")
                 gc.collect()  # a canceled request may have held the previous model during `unload`
                 self._arena = self._load_arena()
@@ -111,14 +127,21 @@ class Workspace:
             self.device_queue.close()
             self.device_queue = DeviceQueue()
             self._arena = None
-            self.warnings: list[str] = []
+            self.warnings = []
             gc.collect()
             torch.cuda.empty_cache()
 
     def make_room_for_training(self) -> None:
         """Unload the model if a run needs its GPU."""
-        if self.device != "cpu" and len(self.queue.list_active()) >= len(self.queue.devices):
+        if self._is_gpu_reserved():
             self.unload()
+
+    def _is_gpu_reserved(self) -> bool:
+        """Return whether a run trains on the app's GPU, which is the last of the queue, or is about to."""
+        if self.device == "cpu":
+            return False
+        devices = [run.device for run in self.queue.list_runs().values() if run.state != "ended"]
+        return len(devices) >= len(self.queue.devices) or self.queue.devices[-1] in devices
 
     def add_upload(self, path: Path) -> str:
         """Register a LoRA file for the selected model, and return its name. See `ModelManager.add_lora`."""

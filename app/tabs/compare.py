@@ -26,7 +26,7 @@ from raftdiff.app.runs import get_by_name, get_mtime
 from raftdiff.app.state import build_image_reward
 from raftdiff.app.training.form import split_lines
 from raftdiff.app.training.templates import ConfigTemplates
-from raftdiff.app.workspace import Workspace
+from raftdiff.app.workspace import DeviceBusyError, Workspace
 from raftdiff.config.loading import validate_settings
 from raftdiff.core.errors import ConfigError
 from raftdiff.storage.files import write_file
@@ -154,7 +154,10 @@ class CompareTab:
         run = workspace.runs.open(run_name) if run_name else None
         if run:
             workspace.select(run.config)
-        models = workspace.refresh().models
+        try:
+            models = workspace.refresh().models
+        except DeviceBusyError as error:
+            return {self.pending: None, self.shown_model: None, self.results: pages.render_placeholder(str(error))}
         settings = ComparisonSettings.from_query(link.removeprefix("?"))
         if run and run.lora:
             _, rows = run.list_samples_by_round()
@@ -248,6 +251,7 @@ class CompareTab:
     # -- images ---------------------------------------------------------------------------------------------------
 
     def _submit(self, form: Form, request: gr.Request) -> Iterator[Updates]:
+        self.workspace.load()  # a busy GPU is reported first, because it leaves the form empty
         yield from self._generate(self._read_form(form), request)
 
     def _generate(self, settings: ComparisonSettings | None, request: gr.Request) -> Iterator[Updates]:
@@ -282,8 +286,8 @@ class CompareTab:
         }
 
     def _generate_grid(self, form: Form, request: gr.Request) -> Iterator[Updates]:
-        settings = self._read_form(form)
         models = self.workspace.load().models
+        settings = self._read_form(form)
         x, x_values, y, y_values = (form[field] for field in self.axes)
         grid = plan_grid(models, settings, (x, x_values), (y, y_values))
         [prompt] = {cell.prompts[0] for cells in grid.values() for cell in cells.values()}  # with its triggers

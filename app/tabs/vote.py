@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import gradio as gr
@@ -13,7 +14,7 @@ from raftdiff.app.device import Cancelled, SessionRequests
 from raftdiff.app.models import BASE, ModelVariant
 from raftdiff.app.training.templates import ConfigTemplates
 from raftdiff.app.training.votes import describe_blind_test, start_vote_run
-from raftdiff.app.workspace import Workspace
+from raftdiff.app.workspace import DeviceBusyError, Workspace
 from raftdiff.core.errors import ConfigError
 from raftdiff.reward_models.preferences.votes import MIN_VOTES
 
@@ -70,7 +71,7 @@ class VoteTab:
             )
         for event in events:
             finish_action(event)
-            event.success(lambda: self.workspace.load().prefetch(), None, None, **PRIVATE_EVENT)
+            event.success(self._prefetch, None, None, **PRIVATE_EVENT)
         finish_action(export.click(self._export, None, file, **PRIVATE_EVENT))
         if can_train:
             link = gr.Textbox(visible=False)
@@ -78,9 +79,17 @@ class VoteTab:
 
     def _open(self, token: str, voted_token: str, rater: str, request: gr.Request) -> Iterator[Updates]:
         yield {self.pair: pages.render_placeholder("Loading the model")}
-        arena = self.workspace.refresh()
+        try:
+            arena = self.workspace.refresh()
+        except DeviceBusyError as error:
+            yield {self.pair: pages.render_placeholder(str(error))}
+            return
         pair = arena.votes.find_open_pair(token, rater.strip()) if token in arena.issued_tokens else None
         yield from self._show_pair(arena, pair, voted_token, rater, request)
+
+    def _prefetch(self) -> None:
+        with suppress(DeviceBusyError):
+            self.workspace.load().prefetch()
 
     def _vote(self, choice: str, token: str, voted_token: str, rater: str, request: gr.Request) -> Iterator[Updates]:
         arena = self.workspace.load()

@@ -10,6 +10,7 @@ import weakref
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import gradio as gr
 import pytest
@@ -17,6 +18,7 @@ import torch
 from safetensors.torch import save_file
 
 from raftdiff.app.arena.arena import Arena
+from raftdiff.app.gallery import Gallery
 from raftdiff.app.models import ImageSettings
 from raftdiff.app.runs import RunIndex
 from raftdiff.app.state import AppConfig
@@ -394,6 +396,30 @@ def test_arena_reports_waiting_for_memory_during_training(voting, monkeypatch, t
     voting.workspace.queue.add(RunConfig(output=str(tmp_path)))
     *_, shown = voting._vote("left", "", "", "", request)
     assert "Waiting for the training" in shown[voting.pair]
+
+
+@pytest.mark.integration
+def test_model_is_not_loaded_onto_a_gpu_that_trains(voting, tmp_path, monkeypatch):
+    workspace = voting.workspace
+    compare = CompareTab(workspace, voting.templates, Gallery(tmp_path / "gallery.sqlite"), tmp_path)
+    with gr.Blocks() as page:
+        compare.build(page, gr.Button())
+    arena = workspace.load()
+    load_arena = Mock(return_value=arena)
+    monkeypatch.setattr(Workspace, "_load_arena", load_arena)
+    workspace.device = "mps"
+    workspace.queue.add(RunConfig(name="busy", output=str(tmp_path)))
+    workspace.make_room_for_training()
+
+    *_, shown = voting._open("", "", "", gr.Request(session_hash="one"))
+    assert "GPU is training" in shown[voting.pair]
+    voting._prefetch()
+    assert "GPU is training" in compare._open("", [], None, [])[compare.results]
+    restarted = Workspace(workspace.config, "mps")
+    assert restarted.model == workspace.model
+    load_arena.assert_not_called()
+    workspace.queue.stop("busy")
+    assert workspace.load().models is arena.models
 
 
 @pytest.mark.integration

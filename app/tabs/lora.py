@@ -114,7 +114,7 @@ class LoraTab:
             done=max(run.rounds_done if run else 0, stage.round - 1 if stage else 0),  # reports may lag behind
             error=self.queue.read_output(name).strip().splitlines()[-3:] if status == "failed" else [],
             has_votes=run and get_goal(run.config) == "votes",
-            can_train=self.workspace.config.can_train,
+            can_train=self.workspace.config.can_train and self.queue.accepts_name(name),
             download=DOWNLOAD,
         )
 

@@ -13,7 +13,7 @@ from gradio.events import Dependency
 
 from raftdiff.app.device import SessionRequests
 from raftdiff.app.models import BASE
-from raftdiff.app.training.estimate import LiveEstimator, estimate_run
+from raftdiff.app.training.estimate import Estimate, LiveEstimator, estimate_run
 from raftdiff.app.training.examples import ExampleUploads, view_examples
 from raftdiff.app.training.form import (
     JUDGE,
@@ -259,7 +259,7 @@ class StartTab:
             config = self._read_form(form)
             if config.rounds > MAX_LIVE_ROUNDS or config.sampling.samples_per_prompt > MAX_LIVE_SAMPLES_PER_PROMPT:
                 return pages.render_status("This run is too large for a live estimate. Measure it instead.")
-            return pages.render("plan", **asdict(self.live_estimator.estimate(config)))
+            return self._render_plan(form, config, self.live_estimator.estimate(config))
         except RaftdiffError as error:  # common while the user types, so it is not a pop-up
             return pages.render_status(f"No estimate yet. {error}")
 
@@ -271,7 +271,16 @@ class StartTab:
             self.workspace.unload()  # the probe loads its own copy of the model
         with self.workspace.device_queue.acquire(on_status):
             estimate = estimate_run(config, on_status, measure=measure)
-        return pages.render("plan", **asdict(estimate))
+        return self._render_plan(form, config, estimate)
+
+    def _render_plan(self, form: Form, config: RunConfig, estimate: Estimate) -> str:
+        """Render the estimate, and name the template's held-out rewards that the run lacks."""
+        html = pages.render("plan", **asdict(estimate))
+        used = {reward.reported_name for reward in (*config.rewards, *config.evaluation.held_out_rewards)}
+        for judge in self._find_template(form).evaluation.held_out_rewards:
+            if judge.reported_name not in used:
+                html += pages.render_status(f"{judge.reported_name} fits no prompt, so it will not check the result.")
+        return html
 
     def _start(self, form: Form) -> Updates:
         workspace = self.workspace

@@ -136,6 +136,14 @@ class TrainingQueue:
         queued = [self.folder / name / "run.yaml" for name in self.list_runs() if not self.read_stage(name)]
         return [file for file in (*started, *queued) if file.is_file()]
 
+    def accepts_name(self, name: str) -> bool:
+        """Return whether a run can be queued. One in a subfolder, as of `raftdiff compare`, cannot."""
+        try:
+            check_folder_name("name", name)
+        except ConfigError:
+            return False
+        return True
+
     def make_unique_name(self, name: str) -> str:
         """Return `name`, with a suffix such as `-2` if a run already has it."""
         candidate = name

@@ -59,9 +59,10 @@ class ConfigTemplates:
         presets = [load_preset(name) for name in sorted(list_presets(), key=lambda name: name != "demo")]
         self._templates = [*self._files.values(), *(preset for preset in presets if preset.model.modality == "image")]
         self._models = {model.path: model}
-        for known in (*self._templates, *(run.given_config for run in RunIndex(config.runs).iter_readable([]))):
-            if known.model.modality == "image":
-                self._models.setdefault(known.model.path, known.model)
+        run_configs = [run.given_config for run in RunIndex(config.runs).iter_readable([])]
+        for run_config in (*self._templates, *run_configs):
+            if run_config.model.modality == "image":
+                self._models.setdefault(run_config.model.path, run_config.model)
 
     def list_choices(self) -> list[str]:
         """List the labels of the files, and the paths of the known models, starting with the app's."""

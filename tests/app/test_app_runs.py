@@ -99,6 +99,16 @@ def test_run_that_is_stopped_while_waiting_can_be_resumed(tab, runs):
     assert Path(tab.queue._command("next")[-1]).is_file()
 
 
+@pytest.mark.parametrize("name", ["compare/raft-0", "first (copy)"])
+def test_run_that_cannot_be_queued_offers_no_training(tab, name):
+    folder = shutil.copytree(tab.queue.runs / "first", tab.queue.runs / name)
+    assert "rd-download" in show(tab, name)
+    assert "Keep improving" not in show(tab, name)
+    shutil.rmtree(folder / "lora")
+    assert ">stopped<" in show(tab, name)
+    assert "Resume" not in show(tab, name)
+
+
 def test_failed_run_shows_its_error(tab, monkeypatch):
     monkeypatch.setattr(tab.queue, "_command", lambda name: [sys.executable, "-c", "exit('no memory')"])
     click(tab, "improve", "first")

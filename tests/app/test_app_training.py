@@ -103,6 +103,13 @@ def test_held_out_reward_is_dropped_if_it_applies_to_no_prompt(tab, caplog, prom
     assert ("shapes-oracle" in caplog.text) != is_kept
 
 
+@pytest.mark.parametrize(("prompts", "is_dropped"), [("a red circle", False), ("a cat", True)])
+def test_estimate_names_a_dropped_held_out_reward(tab, monkeypatch, prompts, is_dropped):
+    monkeypatch.setattr(tab, "_find_template", lambda form: load_preset("shapes-aesthetic"))
+    monkeypatch.setattr(tab.live_estimator, "estimate", lambda config: Estimate("one hour", ""))
+    assert ("shapes-oracle fits no prompt" in tab._render_estimate(fill(tab, prompts=prompts))) == is_dropped
+
+
 def test_ocr_needs_prompts_with_quotes(tab):
     pytest.importorskip("rapidocr")
     with pytest.raises(RaftdiffError, match="double quotes"):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
 from itertools import combinations, pairwise
 from statistics import fmean
@@ -18,6 +19,7 @@ from raftdiff.core.types import Sample
 THUMBNAIL_SIZE = 32  # height and width at which pixels are compared
 MAX_COMPARED_SAMPLES = 128  # of which all pairs are compared
 MAX_LABEL_WORDS = 2
+COMMON_LABEL = re.compile(r"yes|no|true|false|\w|-?[\d.,]+")
 MIN_EDGE_CONTRAST = 0.1  # between neighboring pixels of a thumbnail, 0 to 1 (benchmarks/log.md)
 
 Signature = np.ndarray | set[object]
@@ -84,14 +86,49 @@ def compute_repetition(texts: Sequence[str]) -> float:
     return fmean(1 - distinct_2([text]) if _list_bigrams(text) else 0.0 for text in texts)
 
 
-def compute_duplicate_fraction(texts: Sequence[str], prompt_ids: Sequence[str]) -> float:
-    """Return the fraction of pairs from different prompts that are the same text, or NaN without such a pair.
+def compute_duplicate_fraction(
+    texts: Sequence[str], prompt_ids: Sequence[str], scores: Sequence[Sequence[float]] = ()
+) -> float:
+    """Compute the fraction of pairs from different prompts that are the same answer, or NaN without such a pair.
 
-    Labels and numbers do not count, because many prompts rightly share them.
+    Labels do not count, because many prompts rightly share them. Yes, no, letters and numbers are labels. So are other
+    short answers, unless all rewards pay for them whatever the prompt.
+
+    Args:
+        texts: N texts.
+        prompt_ids: the prompt of each.
+        scores: the N scores of each trained reward.
     """
+    answers = [_normalize_answer(text) for text in texts]
+    labels = {answer for answer in answers if len(answer.split()) <= MAX_LABEL_WORDS}
+    if scores and not any(_has_right_answers(texts, prompt_ids, score_N) for score_N in scores):
+        labels = {label for label in labels if COMMON_LABEL.fullmatch(label)}
     pairs = _list_pairs_across_prompts(prompt_ids)
-    duplicates = [i for i, j in pairs if texts[i] == texts[j] and len(texts[i].split()) > MAX_LABEL_WORDS]
+    duplicates = [i for i, j in pairs if answers[i] == answers[j] and answers[i] not in labels]
     return len(duplicates) / len(pairs) if pairs else math.nan
+
+
+def _normalize_answer(text: str) -> str:
+    """Remove differences in case, spacing and final punctuation."""
+    return " ".join(text.lower().split()).rstrip(".! ")
+
+
+def _has_right_answers(texts: Sequence[str], prompt_ids: Sequence[str], score_N: Sequence[float]) -> bool:
+    """Return whether the scores of a reward suggest that the best answer depends on the prompt.
+
+    A model that makes mistakes gets different scores for the same text. One that makes none mostly gets the top
+    score, with several answers, but with only one for each prompt.
+    """
+    scored = [index for index, score in enumerate(score_N) if not math.isnan(score)]
+    score_by_text = {texts[index]: score_N[index] for index in scored}
+    # The score of a reward model varies a little with its batch.
+    if not all(math.isclose(score_N[index], score_by_text[texts[index]], rel_tol=0.01) for index in scored):
+        return True
+    top_score = max(score_by_text.values(), default=math.nan)
+    best = [(prompt_ids[index], _normalize_answer(texts[index])) for index in scored if score_N[index] == top_score]
+    answer_by_prompt = dict(best)
+    is_consistent = all(answer == answer_by_prompt[prompt_id] for prompt_id, answer in best)
+    return is_consistent and len(set(answer_by_prompt.values())) > 1 and len(best) > len(scored) / 2
 
 
 def _list_pairs_across_prompts(prompt_ids: Sequence[str]) -> list[tuple[int, int]]:

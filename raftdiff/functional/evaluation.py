@@ -146,14 +146,14 @@ def summarize_evaluation(
         modality="image" if any(sample.image is not None for sample in samples) else "text",
         judges=tuple(name for name in judges if name not in unmeasured),
         is_offline=is_offline,
-        statistics=statistics or {},
+        statistics={**_measure_duplicates(samples, values, weights or {}), **(statistics or {})},
     )
 
 
 def compute_statistics(
     samples: Sequence[Sample], signatures: Sequence[Signature], base_signatures: Sequence[Signature] = ()
 ) -> dict[str, float]:
-    """Compute `Evaluation.statistics`.
+    """Compute those of `Evaluation.statistics` that need no scores.
 
     Args:
         samples: [N], ordered by prompt, then seed.
@@ -173,11 +173,21 @@ def compute_statistics(
         statistics[BLANK] = sum(is_blank(thumbnail) for thumbnail in thumbnails)
     texts = [samples[index].text or "" for index in valid]
     if any(texts):
-        statistics[DUPLICATES] = compute_duplicate_fraction(texts, prompt_ids)
         statistics[REPETITION] = compute_repetition(texts)
     if log_probs := [sample.completion.log_prob_T for sample in samples if sample.completion]:
         statistics[ENTROPY] = -float(torch.cat(log_probs).mean())
     return drop_nan(statistics)
+
+
+def _measure_duplicates(
+    samples: Sequence[Sample], values: Mapping[str, torch.Tensor], weights: Mapping[str, float]
+) -> dict[str, float]:
+    """Return the statistic `DUPLICATES`, if the samples are texts."""
+    valid = [index for index, sample in enumerate(samples) if sample.text and sample.invalid_reason is None]
+    texts = [samples[index].text or "" for index in valid]
+    prompt_ids = [samples[index].prompt.id for index in valid]
+    scores = [(weights[name] * value_N[valid]).tolist() for name, value_N in values.items() if weights.get(name)]
+    return drop_nan({DUPLICATES: compute_duplicate_fraction(texts, prompt_ids, scores)})
 
 
 def _check_same_size(base: Evaluation, num_samples: int) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import gradio as gr
 
 from raftdiff.app.arena.leaderboard import compute_agreements, compute_standings
+from raftdiff.app.training.votes import save_blind_test
 from raftdiff.config.loading import validate_settings
 
 from .comparison import ComparisonSettings, fill_image_settings, generate_comparison, iter_image_records, to_data_url
@@ -39,7 +40,9 @@ def add_endpoints(workspace: Workspace) -> None:
 
     def vote(token: str, choice: str) -> dict:
         """Vote `left`, `right`, `tie` or `bad` on a pair. Returns the model and the scores of each side."""
-        recorded = workspace.load().votes.record(token, choice)
+        arena = workspace.load()
+        recorded = arena.votes.record(token, choice)
+        save_blind_test(arena)
         return {
             "counted": recorded.choice,
             "left": {"model": recorded.left, "scores": recorded.left_scores},

@@ -17,6 +17,7 @@ from raftdiff.reporting.formatting import format_estimate
 from raftdiff.reporting.images import view_pair
 from raftdiff.reporting.report import sum_stage_costs
 from raftdiff.reward_models.preferences.votes import describe_vote_model
+from raftdiff.storage.blind_test import read_blind_test
 
 from . import pages
 from .widgets import (
@@ -87,7 +88,8 @@ class LoraTab:
             }
             is_training = self.queue.get_status(name) in ("training", "stopping")
             sample_ids = [sample.id for sample in run.latest_batch[1]] if run and is_training else None
-            signature = (name, sample_ids, run and (len(run.reports), get_mtime(run.paths.lora)))
+            version = run and (len(run.reports), get_mtime(run.paths.lora), get_mtime(run.paths.blind_test))
+            signature = (name, sample_ids, version)
             if signature != last_signature:
                 updates |= {self.details: render_details(run, is_training) if run else "", self.signature: signature}
             return updates
@@ -103,6 +105,7 @@ class LoraTab:
         status = self.queue.get_status(name)
         is_queued = name in self.queue.list_active()
         stage = self.queue.read_stage(name) if is_queued else None
+        blind_test = read_blind_test(run.paths) if run else None
         return pages.render(
             "lora",
             names=self.workspace.list_run_names(),
@@ -114,6 +117,7 @@ class LoraTab:
             done=max(run.rounds_done if run else 0, stage.round - 1 if stage else 0),  # reports may lag behind
             error=self.queue.read_output(name).strip().splitlines()[-3:] if status == "failed" else [],
             has_votes=run and get_goal(run.config) == "votes",
+            is_tested=blind_test and run and run.result and blind_test.round == run.result.verdict.round,
             can_train=self.workspace.config.can_train and self.queue.accepts_name(name),
             download=DOWNLOAD,
         )

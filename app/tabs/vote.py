@@ -13,7 +13,7 @@ from raftdiff.app.arena.votes import Pair
 from raftdiff.app.device import Cancelled, SessionRequests
 from raftdiff.app.models import BASE, ModelVariant
 from raftdiff.app.training.templates import ConfigTemplates
-from raftdiff.app.training.votes import describe_blind_test, start_vote_run
+from raftdiff.app.training.votes import describe_blind_test, save_blind_test, start_vote_run
 from raftdiff.app.workspace import DeviceBusyError, Workspace
 from raftdiff.core.errors import ConfigError
 from raftdiff.reward_models.preferences.votes import MIN_VOTES
@@ -71,6 +71,7 @@ class VoteTab:
             )
         for event in events:
             finish_action(event)
+            event.then(self._save_blind_test, None, None, trigger_mode="multiple", **PRIVATE_EVENT)
             event.success(self._prefetch, None, None, **PRIVATE_EVENT)
         finish_action(export.click(self._export, None, file, **PRIVATE_EVENT))
         if can_train:
@@ -86,6 +87,10 @@ class VoteTab:
             return
         pair = arena.votes.find_open_pair(token, rater.strip()) if token in arena.issued_tokens else None
         yield from self._show_pair(arena, pair, voted_token, rater, request)
+
+    def _save_blind_test(self) -> None:
+        with suppress(DeviceBusyError):
+            save_blind_test(self.workspace.load())
 
     def _prefetch(self) -> None:
         with suppress(DeviceBusyError):

@@ -1,9 +1,11 @@
-"""Train a LoRA on the arena's votes, and describe the blind test of the result."""
+"""Train a LoRA on the arena's votes, and describe and record the blind test of the result."""
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Sequence
+from threading import Lock
 
 from raftdiff.app.arena.arena import HELD_OUT_FRACTION, NUM_BLIND_VOTES, Arena
 from raftdiff.app.arena.votes import Vote
@@ -11,14 +13,21 @@ from raftdiff.app.models import BASE
 from raftdiff.assembly.prompts import MAX_HELD_OUT
 from raftdiff.config.loading import load_config
 from raftdiff.config.schema import RunConfig
-from raftdiff.core.errors import DataError
+from raftdiff.core.errors import DataError, RaftdiffError
+from raftdiff.core.layout import RunPaths
+from raftdiff.core.types import BlindTest
 from raftdiff.data.prompts import serialize_source
 from raftdiff.functional.intervals import MIN_COUNT
 from raftdiff.reward_models.preferences.votes import MIN_VOTES
+from raftdiff.storage.files import read_meta
+from raftdiff.workflows.blind_test import record_blind_test
 from raftdiff.workflows.runs import resolve_run_config
 
 from .queue import TrainingQueue
 from .templates import ConfigTemplates
+
+logger = logging.getLogger(__name__)
+_save_lock = Lock()  # so that an older count never replaces a newer one
 
 VOTES_FILE = "votes.parquet"  # in the run's queue folder
 MIN_ROUND_SAMPLES = 32  # with few prompts, each gets more seeds
@@ -109,6 +118,22 @@ def describe_blind_test(arena: Arena) -> str:
     if arena.comparison_prompts != arena.held_out_prompts:
         text += " Few prompts are held out, so the test also used training prompts."
     return text
+
+
+def save_blind_test(arena: Arena) -> None:
+    """Record the blind test in the run of the arena's LoRA, once its result is shown. A failure is only logged."""
+    if arena.current_model.name == BASE:
+        return
+    paths = RunPaths(arena.models.loras[arena.current_model.name].path.parent)
+    try:
+        with _save_lock:
+            round = read_meta(paths.lora)["round"]
+            tally = arena.compare_with_predecessor()
+            test = BlindTest(round=round, wins=tally.wins, losses=tally.losses, outcome=tally.outcome)
+            if tally.votes:  # a run that was copied from elsewhere keeps its result
+                record_blind_test(paths, None if arena.is_blind_test else test)
+    except (RaftdiffError, OSError) as error:
+        logger.warning("cannot record the blind test in %s: %s", paths.folder, error)
 
 
 def check_votes(votes: Sequence[Vote]) -> None:

@@ -44,6 +44,11 @@ class RunPaths:
         return self.folder / "report.html"
 
     @property
+    def blind_test(self) -> Path:
+        """The result of the blind votes on the exported LoRA, which the app writes."""
+        return self.folder / "blind_test.json"
+
+    @property
     def comfyui_lora(self) -> Path:
         """The exported LoRA in kohya format. It is not in `lora`, where diffusers expects a single file."""
         return self.folder / f"{self.folder.name}.safetensors"

@@ -35,6 +35,7 @@ from .tables import group_by_guidance
 MODEL_CARD_FILE = "README.md"
 PREVIEW_FILE = "before-after.webp"
 PATH_PLACEHOLDER = "folder-or-repository"  # placeholder for the location of the LoRA
+VERDICT_PREFIX = "- **Result:** "
 MAX_PAIRS = 8  # prompts in the image
 MAX_TEXT_LENGTH = 400  # characters of a prompt or completion
 THUMBNAIL_SIZE = (256, 256)  # as ModelSpec recommends
@@ -159,6 +160,7 @@ def write_model_card(
         config=config,
         on_hub=_is_hub_id(config.model.path),
         result=result,
+        verdict_line=_format_verdict(result),
         is_offline=result.is_offline,
         trained=[(reward.reported_name, reward.weight) for reward in config.rewards if reward.weight],
         measured=[name for name in reward_names if name not in config.trained_rewards],
@@ -173,6 +175,16 @@ def write_model_card(
         version=__version__,
     )
     (folder / MODEL_CARD_FILE).write_text(text, encoding="utf-8")
+
+
+def replace_verdict(card: str, result: Result) -> str:
+    """Return the text of a model card with the verdict of `result` in place of its own."""
+    lines = [_format_verdict(result) if line.startswith(VERDICT_PREFIX) else line for line in card.split("\n")]
+    return "\n".join(lines)
+
+
+def _format_verdict(result: Result) -> str:
+    return VERDICT_PREFIX + escape_markdown(f"{result.verdict.summary} {result.verdict.message}")
 
 
 def _is_hub_id(model_path: str) -> bool:

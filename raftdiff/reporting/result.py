@@ -19,6 +19,7 @@ from raftdiff.core.types import Evaluation, FinalPart, PairedEvaluation, RoundRe
 from raftdiff.functional.history import History
 from raftdiff.functional.verdict import Verdict, collect_evidence, compute_run_verdict, describe_other_prompts
 from raftdiff.runtime.checks import Check
+from raftdiff.storage.blind_test import read_blind_test
 from raftdiff.storage.metrics import find_comfyui_lora, flatten_metrics
 from raftdiff.storage.reference_matches import MatchStore
 from raftdiff.storage.samples import open_evaluation_store
@@ -81,7 +82,7 @@ class Result:
         Returns:
             The result, without `load_snippet`, `overlap_warning`, `checks` and `notes`.
         """
-        verdict = compute_run_verdict(config, reports)
+        verdict = compute_run_verdict(config, reports, read_blind_test(config.paths))
         final = collect_evidence(config, reports)
         comfyui_path = find_comfyui_lora(config.folder, verdict.round)
         return cls(config=config, reports=tuple(reports), verdict=verdict, final=final, comfyui_path=comfyui_path)

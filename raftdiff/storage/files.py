@@ -305,6 +305,26 @@ def _replace_atomically(target: Path, *, size: int, durable: bool = True) -> Ite
         raise
 
 
+def replace_published_file(folder: Path, name: str, data: bytes) -> None:
+    """Replace a file of a folder from `publish_folder`, together with its checksum, atomically.
+
+    Raises:
+        OSError: the manifest is missing or corrupt.
+        StorageError: the folder cannot be written.
+    """
+    manifest = _read_manifest(folder)
+    manifest["files"][name] = hashlib.sha256(data).hexdigest()
+    content = json.dumps(manifest | {"manifest": CHECKSUM_PLACEHOLDER.decode()}, indent=2)
+    with _replace_atomically(folder, size=folder_size(folder)) as staging:
+        shutil.copytree(folder, staging, symlinks=True)
+        write_file(staging / name, data)
+        write_file(staging / MANIFEST, add_checksum(staging / MANIFEST, content.encode()))
+        shutil.copystat(folder, staging)  # the app takes a new modification time for new weights
+        for path in (*staging.rglob("*"), staging):
+            if not path.is_symlink():
+                flush(path)
+
+
 def folder_size(folder: Path) -> int:
     """Return the total size of the files in a folder and its subfolders, in bytes.
 

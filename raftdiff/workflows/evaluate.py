@@ -27,6 +27,7 @@ from raftdiff.loop.run import Run
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.sharding import is_sharded
 from raftdiff.runtime.torch_state import default_torch_state
+from raftdiff.storage.blind_test import read_blind_test
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.files import verify_manifest
 from raftdiff.storage.metrics import is_finished, read_finished_reports
@@ -146,12 +147,16 @@ def evaluate_lora(
         with suppress(DataError):  # the run's training prompts may not be on this machine
             training_prompts, _ = build_prompts(saved.config)
             loaded_run = replace(loaded_run, prompts=training_prompts)
+    # Votes say nothing about another use of the LoRA.
+    overrides = (prompts, guidance_scales, num_inference_steps, height, width)
+    is_as_voted = strength == 1 and not saved.is_other_model and all(value is None for value in overrides)
+    blind_test = read_blind_test(saved.config.paths) if is_as_voted else None
     return LoraEvaluation(
         config=config,
         round=round,
         base=final["held-out"].base,
         aligned=final["held-out"].aligned,
-        verdict=judge_model(replace(history, config=config), final),
+        verdict=judge_model(replace(history, config=config), final, blind_test),
         overlap_warning=loaded_run.overlap_warning,
     )
 

@@ -534,6 +534,10 @@ def test_votes_lead_to_a_file_and_a_blind_test(runs, open_empty_app, tmp_path):
     page.click("#rd-vote-details button")
     expect(page.locator("#rd-leaderboard")).to_have_text(re.compile("hidden"))
     assert "base" not in page.inner_text("#rd-tab-vote")
+    for _ in range(19):
+        vote(page, "ArrowLeft")
+    open_tab(page, "My LoRAs")
+    expect(page.locator("#rd-run")).to_contain_text(re.compile(r"won \d+ and lost \d+ blind votes"))
 
 
 def test_typed_model_is_checked_kept_and_used(runs, open_empty_app, no_estimate, tmp_path):

@@ -17,21 +17,29 @@ import pytest
 import torch
 
 from raftdiff.app import grid
+from raftdiff.app.arena.arena import NUM_BLIND_VOTES, Arena
+from raftdiff.app.arena.votes import PairSide
 from raftdiff.app.comparison import ComparisonSettings, fill_image_settings, generate_comparison
 from raftdiff.app.models import ImageSettings, LoraFile, ModelManager
 from raftdiff.app.runs import RunFolder, RunIndex
 from raftdiff.app.state import AppConfig, AppState, load_app_state
 from raftdiff.app.tabs import pages
 from raftdiff.app.tabs.lora import LoraTab, describe_stage
+from raftdiff.app.training.votes import save_blind_test
 from raftdiff.app.workspace import Workspace
 from raftdiff.config.loading import dump_saved_config
 from raftdiff.config.schema import ModelConfig, RewardConfig
 from raftdiff.core.errors import ConfigError, WeightsError
+from raftdiff.core.types import Prompt
 from raftdiff.reporting.charts import build_round_curves
 from raftdiff.reporting.display import STAGE_FILE_ENV, create_display
+from raftdiff.storage.blind_test import read_blind_test
+from raftdiff.storage.files import MANIFEST, publish_folder, verify_manifest
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import append_metrics, read_metrics
 from raftdiff.storage.samples import SampleStore
+from raftdiff.workflows.evaluate import evaluate_lora
+from support.disk import limit_file_size
 from support.rounding import assert_different, assert_same
 from support.tiny_app import make_run, run_config, save_model, write_lora
 
@@ -74,6 +82,64 @@ def test_page_has_the_verdict_of_the_report(tab):
     run = tab.workspace.runs.open("first")
     assert run.result.verdict.summary in run.paths.report.read_text(encoding="utf-8")
     assert run.result.verdict.summary in show(tab, "first")
+
+
+@pytest.fixture
+def arena(tab) -> Arena:
+    """An arena in which `first` has won its blind test 18 to 0, with two ties."""
+    loaded = tab.workspace.load()
+    prompts = [Prompt(text=str(index)) for index in range(NUM_BLIND_VOTES)]
+    arena = Arena(loaded.models, loaded.votes, prompts, loaded.settings, current_model="first")
+    ids = [arena.models.compute_id(model) for model in (arena.current_model, arena.predecessor)]
+    left, right = (PairSide(model=model_id, seed=0, scores={}, png=b"") for model_id in ids)
+    for index, prompt in enumerate(arena.prompts):
+        arena.votes.record(arena.votes.issue(prompt, left, right, {}).token, "left" if index < 18 else "tie")
+    return arena
+
+
+def test_blind_votes_decide_the_verdict_everywhere_until_undone(tab, arena):
+    paths = tab.workspace.runs.open("first").paths
+    score = "won 18 and lost 0"
+
+    def find_score() -> list[bool]:
+        files = [file.read_text(encoding="utf-8") for file in (paths.report, paths.lora / "README.md")]
+        return [score in text for text in (show(tab, "first"), *files)]
+
+    modified = paths.lora.stat().st_mtime_ns
+    save_blind_test(arena)
+    assert find_score() == [True, True, True]
+    assert verify_manifest(paths.lora) is None
+    assert paths.lora.stat().st_mtime_ns == modified
+    assert evaluate_lora(paths.folder).verdict.kind == "healthy"
+    assert score not in evaluate_lora(paths.folder, strength=0.5).verdict.message
+
+    arena.votes.undo(arena.votes.all()[0].token)
+    save_blind_test(arena)
+    assert find_score() == [False, False, False]
+
+
+def test_blind_votes_do_not_count_for_other_weights(tab, arena, tmp_path):
+    paths = tab.workspace.runs.open("first").paths
+    save_blind_test(arena)
+    test = read_blind_test(paths)
+    with publish_folder(paths.lora, meta={"round": test.round + 1}) as staging:
+        shutil.copytree(write_lora(tmp_path / "later", seed=1), staging, dirs_exist_ok=True)
+    save_blind_test(arena)
+    assert read_blind_test(paths) == test
+    shutil.copy(paths.lora / MANIFEST, paths.round_lora(test.round))
+    assert read_blind_test(paths) is None
+
+
+def test_corrupt_or_unwritable_blind_test_is_tolerated(tab, arena, caplog):
+    paths = tab.workspace.runs.open("first").paths
+    for content in (b"", b"\xff", b"[]", b'{"test": {"round": "x"}}'):
+        paths.blind_test.write_bytes(content)
+        assert read_blind_test(paths) is None
+    with limit_file_size(0):
+        save_blind_test(arena)
+    assert "cannot record" in caplog.text
+    save_blind_test(arena)
+    assert read_blind_test(paths).outcome == "better"
 
 
 def test_keep_improving_adds_rounds_once(tab):

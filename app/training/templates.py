@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Literal
 
 from raftdiff.app.runs import RunIndex
-from raftdiff.app.security import LOOPBACK
 from raftdiff.app.state import AppConfig
 from raftdiff.assembly.checks import check_reward_coverage, check_run
 from raftdiff.assembly.prompts import build_prompts
@@ -60,9 +59,10 @@ class ConfigTemplates:
         presets = [load_preset(name) for name in sorted(list_presets(), key=lambda name: name != "demo")]
         self._templates = [*self._files.values(), *(preset for preset in presets if preset.model.modality == "image")]
         self._models = {model.path: model}
-        for known in (*self._templates, *(run.given_config for run in RunIndex(config.runs).iter_readable([]))):
-            if known.model.modality == "image":
-                self._models.setdefault(known.model.path, known.model)
+        run_configs = [run.given_config for run in RunIndex(config.runs).iter_readable([])]
+        for run_config in (*self._templates, *run_configs):
+            if run_config.model.modality == "image":
+                self._models.setdefault(run_config.model.path, run_config.model)
 
     def list_choices(self) -> list[str]:
         """List the labels of the files, and the paths of the known models, starting with the app's."""
@@ -154,7 +154,7 @@ class ConfigTemplates:
     def _check_allowed(self, path: str) -> None:
         """If other machines can reach the app, reject all but Hub ids and paths in `model_folders`."""
         config = self._app_config
-        if config.host in LOOPBACK and not config.allow_hosts:
+        if not config.is_exposed:
             return
         if HUB_ID.fullmatch(path) and not exists(path) and not is_single_file(path):
             return

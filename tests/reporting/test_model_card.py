@@ -57,7 +57,7 @@ def render_card_text(
     before: Sequence[Sample] = (),
 ) -> str:
     config = config or RunConfig(name="my-lora", model={"path": "me/model"})
-    final = collect_evidence(config, REPORTS)
+    final = collect_evidence(RunConfig(evaluation={"seeds_per_prompt": 1}), REPORTS)
     load_snippet = f"pipe.load_lora_weights('{config.folder / 'lora'}')"
     result = Result(config=config, reports=tuple(REPORTS), verdict=verdict, final=final, load_snippet=load_snippet)
     write_model_card(folder, result, before or make_samples(texts, 40, side), before or make_samples(texts, 200, side))

@@ -109,7 +109,7 @@ def simulate_run(case: Case, prompts: int, rng: np.random.Generator) -> list[Rou
 
     if needs_fresh_seeds(CONFIG, prompts, case.rounds):
         latest = take_look(SEEDS_PER_PROMPT)
-    while num_seeds := choose_next_look(CONFIG, prompts, latest):
+    while num_seeds := choose_next_look(CONFIG, "held-out", latest):
         latest = take_look(num_seeds)
     return [*reports[:-1], replace(reports[-1], final={"held-out": latest})]
 

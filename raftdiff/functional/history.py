@@ -89,9 +89,11 @@ class History:
     @property
     def useful_gain(self) -> float:
         """The least gain that matters, in the unit of the objective."""
-        if self.objective == HELD_OUT_PAIRS:
-            return SMALL_EFFECT * PAIR_STD
-        return SMALL_EFFECT * compute_scale(self.base.per_sample["reward"]).deviation
+        return SMALL_EFFECT * (PAIR_STD if self.objective == HELD_OUT_PAIRS else self.compute_base_std("reward"))
+
+    def compute_base_std(self, name: str) -> float:
+        """Return the std of a reward among the base model's samples, without its outliers."""
+        return compute_scale(self.base.per_sample[name]).deviation
 
     @property
     def objective(self) -> str | None:
@@ -130,9 +132,13 @@ class History:
             DataError: the evaluations differ in their number of samples, or do not have `evaluation.seeds_per_prompt`
                 for each prompt.
         """
+        level = bonferroni_level(max(len(self.rounds), self.num_candidates) * num_metrics)
+        return self.compare_at_level(name, round, reference, level=level)
+
+    def compare_at_level(self, name: str | None, round: int, reference: int = 0, *, level: float) -> Interval:
+        """Compute the gain of `compare`, with an interval at a given confidence level."""
         after = self.evaluations[round]
         before = self.evaluations[reference]
-        level = bonferroni_level(max(len(self.rounds), self.num_candidates) * num_metrics)
         if name and name in after.per_sample and name in before.per_sample:
             if len(after.per_sample[name]) != len(before.per_sample[name]):
                 raise DataError(
@@ -140,12 +146,12 @@ class History:
                     f"`raftdiff resume {self.config.folder}` restores it from the newest checkpoint"
                 )
             gain_N = np.subtract(after.per_sample[name], before.per_sample[name])
-            return gain_interval(gain_N, self.label_prompts(len(gain_N)), level=level)
+            return gain_interval(gain_N, self._label_prompts(len(gain_N)), level=level)
         if name and name in after.metrics and name in before.metrics:
             return difference_interval(after.metrics[name], before.metrics[name], level=level)
         return Interval(mean=math.nan, low=math.nan, high=math.nan, count=0)
 
-    def label_prompts(self, num_samples: int) -> list[str]:
+    def _label_prompts(self, num_samples: int) -> list[str]:
         """Return a prompt label for each sample of an evaluation, which is ordered by prompt, then seed."""
         seeds_per_prompt = self.seeds_per_prompt
         if num_samples % seeds_per_prompt:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from raftdiff.config.schema import RunConfig, TrainingConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import RoundReport
+from raftdiff.functional.sequential_test import list_other_looks
 
 NUM_NOISE_DRAWS = 8  # of noise and timesteps for each held-out image, the same for every model
 NUM_PROBE_SAMPLES = {"image": 4, "text": 16}  # on which the drift is measured
@@ -18,7 +19,6 @@ MIN_ROUND_STEPS = 16
 MIN_STEPS_ON_IMAGE_PAIRS = 4  # their rounds are small, and each batch should still fill several GPUs
 SAMPLES_PER_BLOCK = 256  # see `count_block_rounds`
 MIN_EMPTY_ROUNDS = 2  # in a row that select nothing, before the run stops
-MAX_OTHER_PROMPT_SEEDS = 2
 HELD_OUT_LOSS = "held_out_loss"  # among the training metrics of a round, if supervised training holds out examples
 
 
@@ -116,9 +116,9 @@ def compute_round_size(config: TrainingConfig, num_examples: int, min_steps: int
     return RoundSize(math.ceil(num_rows / batch_size), num_rows, batch_size)
 
 
-def count_other_prompt_seeds(config: RunConfig) -> int:
-    """Count the samples for each of `evaluation.other_prompts`."""
-    return min(config.evaluation.seeds_per_prompt, MAX_OTHER_PROMPT_SEEDS)
+def count_other_samples(config: RunConfig, num_prompts: int, look: int = 0) -> int:
+    """Count the samples that both models generate for `evaluation.other_prompts`, up to the look with this index."""
+    return 2 * num_prompts * list_other_looks(config, num_prompts)[look]
 
 
 def count_look_samples(config: RunConfig, num_prompts: int, num_seeds: int) -> int:

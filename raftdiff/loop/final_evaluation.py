@@ -6,7 +6,7 @@ repeats at most one batch. All processes must call these functions.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from raftdiff.config.schema import ImageSize
@@ -14,11 +14,12 @@ from raftdiff.core.errors import ScoringError, truncate
 from raftdiff.core.references import ReferenceReward
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Evaluation, FinalPart, PairedEvaluation, RoundReport, Sample
-from raftdiff.functional.sequential_test import choose_next_look, needs_fresh_seeds
+from raftdiff.functional.evaluation import count_samples
+from raftdiff.functional.sequential_test import choose_next_look, list_other_looks, needs_fresh_seeds
 from raftdiff.functional.verdict import collect_evidence, correct_for_choice
 
 from . import sampling, scoring, time_limit
-from .budget import count_full_size_ratio, count_look_samples, count_other_prompt_seeds
+from .budget import count_full_size_ratio
 from .checkpointing import load_export_adapter, restore_trainer
 from .evaluation import add_side_metrics, evaluate_all_scales, evaluate_last_round, open_scratch_session
 from .publishing import republish_round
@@ -32,39 +33,28 @@ def complete_last_report(session: Session, reports: list[RoundReport]) -> None:
     """Add the evaluations that are due only at the end of a run to its last report, in place."""
     if not reports[-1].evaluations:  # the round was not known to be the last one when it was published
         reports[-1] = evaluate_last_round(session, reports)
-    evidence = collect_evidence(session.config, reports)
-    adapter = load_export_adapter(session.checkpoints.load(evidence["held-out"].round))
-    session.run.policy.load_adapter(adapter)
-    for part, pair in _evaluate_missing_parts(session, reports, evidence):
+    run = session.run
+    final = collect_evidence(run.config, reports)
+    chosen = final["held-out"]
+    is_interim = chosen is not reports[-1].final.get("held-out")
+    if is_interim and needs_fresh_seeds(run.config, len(run.held_out), chosen.num_candidates):
+        del final["held-out"]
+
+    def has_time_for(part: FinalPart, num_seeds: int) -> bool:
+        latest = reports[-1].final.get(part, chosen)
+        samples_per_seed = sum(map(count_samples, (*latest.base, *latest.aligned))) / latest.seeds_per_prompt
+        num_stored_seeds = latest.seeds_per_prompt if part in reports[-1].final else 0
+        return time_limit.get_seconds_left_after(run, reports, samples_per_seed * (num_seeds - num_stored_seeds)) >= 0
+
+    adapter = load_export_adapter(session.checkpoints.load(chosen.round))
+    run.policy.load_adapter(adapter)
+    for part, pair in _take_remaining_looks(session, chosen.round, final, has_time_for):
         last = reports[-1]
-        reports[-1] = replace(last, final={**last.final, part: pair}, costs=(*last.costs, *session.collect_costs()))
+        parts = {**last.final, part: _keep_side_metrics(pair, chosen) if part == "held-out" else pair}
+        reports[-1] = replace(last, final=parts, costs=(*last.costs, *session.collect_costs()))
         restore_trainer(session, session.checkpoints.load(last.round))  # whose checkpoint is written again
         republish_round(session, reports[-1], reports[:-1])
-        session.run.policy.load_adapter(adapter)
-
-
-def _evaluate_missing_parts(
-    session: Session, reports: Sequence[RoundReport], evidence: Mapping[FinalPart, PairedEvaluation]
-) -> Iterator[tuple[FinalPart, PairedEvaluation]]:
-    """Yield each new part. Further looks come last, because they take only the time that a limit leaves."""
-    run = session.run
-    num_prompts = len(run.held_out)
-    latest = evidence["held-out"]
-    num_stored = latest.seeds_per_prompt if latest is reports[-1].final.get("held-out") else 0
-    if not num_stored and needs_fresh_seeds(run.config, num_prompts, latest.num_candidates):
-        num_stored = latest.seeds_per_prompt
-        latest = _keep_side_metrics(_take_look(session, latest.round, num_stored), latest)
-        yield "held-out", latest
-    yield from _evaluate_other_uses(session, latest.round, skip=list(evidence))
-
-    while num_seeds := choose_next_look(run.config, num_prompts, latest):
-        num_samples = count_look_samples(run.config, num_prompts, num_seeds - num_stored)
-        if time_limit.get_seconds_left_after(run, reports, num_samples) < 0:
-            run.display.log(f"the gain is not clear, but the time is up; measure it further with {run.resume_hint}")
-            return
-        num_stored = num_seeds
-        latest = _keep_side_metrics(_take_look(session, latest.round, num_seeds), latest)
-        yield "held-out", latest
+        run.policy.load_adapter(adapter)
 
 
 def repeat_final_evaluation(run: Run, round: int, num_candidates: int) -> dict[FinalPart, PairedEvaluation]:
@@ -78,26 +68,44 @@ def repeat_final_evaluation(run: Run, round: int, num_candidates: int) -> dict[F
     config = run.config
     with open_scratch_session(run) as session:
         set_baselines(session)
-        if needs_fresh_seeds(config, len(run.held_out), num_candidates):
-            latest = _take_look(session, round, config.evaluation.seeds_per_prompt)
-        else:
-            latest = replace(_evaluate_both_models(session, round), num_candidates=num_candidates)
-        while num_seeds := choose_next_look(config, len(run.held_out), latest):
-            latest = _take_look(session, round, num_seeds)
+        final: dict[FinalPart, PairedEvaluation] = {}
+        if not needs_fresh_seeds(config, len(run.held_out), num_candidates):
+            final["held-out"] = replace(_evaluate_both_models(session, round), num_candidates=num_candidates)
+        final |= dict(_take_remaining_looks(session, round, final))
+        held_out = final["held-out"]
         with run.policy.reference():
-            base = add_side_metrics(session, 0, latest.base)
-        latest = replace(latest, base=base, aligned=add_side_metrics(session, round, latest.aligned))
-        return {"held-out": correct_for_choice(config, latest), **dict(_evaluate_other_uses(session, round))}
+            base = add_side_metrics(session, 0, held_out.base)
+        held_out = replace(held_out, base=base, aligned=add_side_metrics(session, round, held_out.aligned))
+        return {**final, "held-out": correct_for_choice(config, held_out)}
 
 
-# -- the parts --------------------------------------------------------------------------------------------------------
+def _take_remaining_looks(
+    session: Session,
+    round: int,
+    taken: Mapping[FinalPart, PairedEvaluation],
+    has_time_for: Callable[[FinalPart, int], bool] = lambda part, num_seeds: True,
+) -> Iterator[tuple[FinalPart, PairedEvaluation]]:
+    """Yield the first look at each part that `taken` lacks, and then further ones, which only take spare time."""
+    run = session.run
+    first_seeds: dict[FinalPart, int] = {
+        "held-out": run.config.evaluation.seeds_per_prompt,
+        "other-prompts": list_other_looks(run.config, len(run.other_prompts))[0],
+        "full-size": 1,
+    }
+    latest: dict[FinalPart, PairedEvaluation | None] = dict(taken)
+    for part, num_seeds in first_seeds.items():
+        if part not in taken and (pair := PARTS[part](session, round, num_seeds)):
+            latest[part] = pair
+            yield part, pair
 
-
-def _take_look(session: Session, round: int, num_seeds: int) -> PairedEvaluation:
-    """Evaluate all held-out prompts on fresh seeds, which include those of the earlier looks."""
-    reason = ", because its gain is not clear yet" if num_seeds > session.config.evaluation.seeds_per_prompt else ""
-    session.run.display.log(f"evaluating round {round} on {num_seeds * len(session.run.held_out)} fresh seeds{reason}")
-    return _evaluate_both_models(_open_part(session, session.run, "held-out", num_seeds), round)
+    for part, pair in latest.items():
+        while pair and (next_seeds := choose_next_look(run.config, part, pair)):
+            if not has_time_for(part, next_seeds):
+                run.display.log(f"the result is not clear, but the time is up; measure it with {run.resume_hint}")
+                return
+            run.display.log("the result is not clear yet, so it takes more seeds")
+            if pair := PARTS[part](session, round, next_seeds):
+                yield part, pair
 
 
 def _keep_side_metrics(new: PairedEvaluation, old: PairedEvaluation) -> PairedEvaluation:
@@ -112,16 +120,15 @@ def _keep_side_metrics(new: PairedEvaluation, old: PairedEvaluation) -> PairedEv
     return replace(new, base=merge(new.base, old.base[0]), aligned=merge(new.aligned, old.aligned[0]))
 
 
-def _evaluate_other_uses(
-    session: Session, round: int, skip: Sequence[FinalPart] = ()
-) -> Iterator[tuple[FinalPart, PairedEvaluation]]:
-    if "other-prompts" not in skip and (pair := _evaluate_other_prompts(session, round)):
-        yield "other-prompts", pair
-    if "full-size" not in skip and (pair := _evaluate_full_size(session, round)):
-        yield "full-size", pair
+# -- the parts. The seeds of a look include those of the earlier ones -------------------------------------------------
 
 
-def _evaluate_full_size(session: Session, round: int) -> PairedEvaluation | None:
+def _evaluate_held_out(session: Session, round: int, num_seeds: int) -> PairedEvaluation:
+    session.run.display.log(f"evaluating round {round} on {num_seeds * len(session.run.held_out)} fresh seeds")
+    return _evaluate_both_models(_open_part(session, session.run, "held-out", num_seeds), round)
+
+
+def _evaluate_full_size(session: Session, round: int, num_seeds: int) -> PairedEvaluation | None:
     config = session.config
     size = config.evaluation.full_size
     if size is None:
@@ -130,16 +137,16 @@ def _evaluate_full_size(session: Session, round: int) -> PairedEvaluation | None
     batch_size = int(config.sampling.batch_size / count_full_size_ratio(config))  # as many pixels as in training
     changes = {"sizes": [ImageSize(height=size.height, width=size.width)], "batch_size": max(1, batch_size)}
     resized = config.model_copy(update={"sampling": config.sampling.model_copy(update=changes)})
-    return _evaluate_both_models(_open_part(session, replace(session.run, config=resized), "full-size", 1), round)
+    part = _open_part(session, replace(session.run, config=resized), "full-size", num_seeds)
+    return _evaluate_both_models(part, round)
 
 
-def _evaluate_other_prompts(session: Session, round: int) -> PairedEvaluation | None:
+def _evaluate_other_prompts(session: Session, round: int, num_seeds: int) -> PairedEvaluation | None:
     """Evaluate with the rewards that can score the base model's samples. None if there is no valid one."""
     if not session.run.other_prompts:
         return None
     run = replace(session.run, held_out=session.run.other_prompts, cache=None)
     run.display.log(f"evaluating round {round} on {len(run.held_out)} prompts of other kinds")
-    num_seeds = count_other_prompt_seeds(run.config)
     part = _open_part(session, run, "other-prompts", num_seeds)
     jobs = sampling.make_held_out_jobs(part.config, run.held_out)
     with part.stage(0, "evaluate", len(jobs) * (1 + len(run.rewards) + len(run.held_out_rewards))):
@@ -155,6 +162,13 @@ def _evaluate_other_prompts(session: Session, round: int) -> PairedEvaluation | 
     lenient = run.config.model_copy(update={"max_failed": 1.0})
     run = replace(run, config=lenient, rewards=rewards, held_out_rewards=judges)
     return _evaluate_both_models(_open_part(session, run, "other-prompts", num_seeds), round)
+
+
+PARTS: dict[FinalPart, Callable[[Session, int, int], PairedEvaluation | None]] = {
+    "held-out": _evaluate_held_out,
+    "other-prompts": _evaluate_other_prompts,
+    "full-size": _evaluate_full_size,
+}
 
 
 def _can_judge(session: Session, weighted: WeightedReward, samples: Sequence[Sample]) -> bool:

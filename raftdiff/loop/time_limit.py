@@ -14,7 +14,7 @@ from raftdiff.core.types import Phase, Prompt, RoundReport
 from raftdiff.functional.sequential_test import needs_fresh_seeds
 from raftdiff.runtime.distributed import broadcast
 
-from .budget import count_full_size_ratio, count_look_samples, count_other_prompt_seeds
+from .budget import count_full_size_ratio, count_look_samples, count_other_samples
 from .checkpointing import save_checkpoint
 from .early_stopping import Decision
 from .run import Run, Session
@@ -35,7 +35,7 @@ def get_seconds_left(run: Run, reports: Sequence[RoundReport]) -> float:
         num_samples += count_look_samples(config, num_prompts, config.evaluation.seeds_per_prompt)
     if config.evaluation.full_size:
         num_samples += 2 * num_prompts * count_full_size_ratio(config)
-    num_samples += 2 * len(run.other_prompts) * count_other_prompt_seeds(config)
+    num_samples += count_other_samples(config, len(run.other_prompts))
     return get_seconds_left_after(run, reports, num_samples)
 
 

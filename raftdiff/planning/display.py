@@ -103,7 +103,7 @@ def _describe_further_looks(plan: Plan) -> str:
     cost = f"{work.passes:,} passes"
     if plan.speed:
         cost += f", {format_estimate(work.images * plan.speed.seconds['evaluate'])}"
-    return f"if the gain is not clear, the final evaluation takes up to {work.images:,} more {plan.noun} ({cost})"
+    return f"if the result is not clear, the final evaluation takes up to {work.images:,} more {plan.noun} ({cost})"
 
 
 def _describe_evaluations(plan: Plan) -> str:

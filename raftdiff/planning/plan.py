@@ -27,7 +27,7 @@ from raftdiff.loop.budget import (
     compute_round_size,
     count_full_size_ratio,
     count_look_samples,
-    count_other_prompt_seeds,
+    count_other_samples,
     count_rounds_per_checkpoint,
     ends_block,
     get_min_steps,
@@ -139,7 +139,7 @@ class Plan:
         rounds = [RoundPlan(work={"evaluate": self._count_evaluation(is_base_model=True)}, report=EMPTY_REPORT)]
         while len(rounds) <= self.config.rounds and not _find_stop_reason(self.config, rounds):
             rounds.append(self._plan_round(len(rounds), rounds))
-        final_images = self._count_first_look(rounds) + 2 * self.other_prompts * count_other_prompt_seeds(self.config)
+        final_images = self._count_first_look(rounds) + count_other_samples(self.config, self.other_prompts)
         if final_images:
             rounds[-1].work["final"] = self._count_final_evaluation(final_images)
         if self.config.evaluation.full_size:
@@ -148,12 +148,13 @@ class Plan:
 
     @property
     def further_looks(self) -> StageWork:
-        """The most that the final evaluation adds to `stages`, if the gain is not clear at once."""
-        looks = list_looks(self.config, self.held_out)
-        if len(looks) < 2:
-            return StageWork()
-        max_images = count_look_samples(self.config, self.held_out, looks[-1])
-        return self._count_final_evaluation(max_images - self._count_first_look(self.rounds))
+        """The most that the final evaluation adds to `stages`, if a gain or a loss is not clear at once."""
+        config = self.config
+        images = count_other_samples(config, self.other_prompts, -1) - count_other_samples(config, self.other_prompts)
+        looks = list_looks(config, self.held_out)
+        if len(looks) > 1:
+            images += count_look_samples(config, self.held_out, looks[-1]) - self._count_first_look(self.rounds)
+        return self._count_final_evaluation(images)
 
     @property
     def interim_prompts(self) -> int:

@@ -15,6 +15,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import BlindTest
 from raftdiff.functional.faults import choose_rollback_round
+from raftdiff.functional.sequential_test import choose_next_look
 from raftdiff.functional.verdict import Verdict, compute_run_verdict
 from support.simulated_runs import SimulatedRun
 
@@ -395,6 +396,13 @@ def test_loss_on_other_prompts_is_named_but_is_no_veto(scores, norm, end, clause
     assert verdict.kind == "healthy"
     assert verdict.summary == f"Use this LoRA: clip got better{end}"
     assert clause in verdict.message
+
+
+@pytest.mark.parametrize("weight", [1.0, -1.0])
+@pytest.mark.parametrize(("gain", "seeds"), [(0.1, None), (-0.1, 4), (-2.0, None)])
+def test_only_a_suspected_loss_on_other_prompts_takes_more_seeds(weight, gain, seeds):
+    other = SimulatedRun({"clip": weight}).add(clip=0).add(clip=weight * gain)
+    assert choose_next_look(other.config, "other-prompts", other.pair) == seeds
 
 
 def test_falling_with_the_objective_is_no_over_optimization():

@@ -284,6 +284,8 @@ class NoiseSchedule:
         for name, value in list(vars(scheduler).items()):  # timesteps, and in some schedulers sigmas or other tables
             if isinstance(value, torch.Tensor):
                 setattr(scheduler, name, value.cpu())
+        if getattr(scheduler, "begin_index", None):  # image-to-image pipelines skip the first steps
+            scheduler.set_begin_index(0)
         with torch.random.fork_rng(devices=[]):  # some schedulers add noise
             torch.default_generator.manual_seed(0)  # torch.manual_seed would also seed the GPUs
             x = torch.randn(1, 3, 64, 64) / scale_model_input(scheduler, torch.ones(()), scheduler.timesteps[0])

@@ -184,6 +184,18 @@ def test_cps_step_matches_formula(sigma: float, after: float):
     assert none.item() == 0 and without.item() == pytest.approx(x + v * (after - sigma), abs=1e-6)  # Euler's
 
 
+@pytest.mark.parametrize("scheduler_class", [DPMSolverMultistepScheduler, FlowMatchEulerDiscreteScheduler])
+def test_output_std_ignores_begin_index_of_image_to_image(scheduler_class):
+    stds = []
+    for begin_index in (0, 2):
+        scheduler = scheduler_class()
+        schedule = NoiseSchedule(scheduler)
+        scheduler.set_timesteps(10)
+        scheduler.set_begin_index(begin_index)
+        stds.append(schedule.measure_output_std(scheduler))
+    assert stds[0] == stds[1]
+
+
 def test_cps_step_preserves_noise_level():
     """Of data that are all 0 the velocity is the noise: x at sigma' has the deviation sigma', and more by the SDE."""
     schedule, noise = NoiseSchedule(FlowMatchEulerDiscreteScheduler()), sample_normal(3, 20_000, 1)

@@ -44,7 +44,7 @@ class RewardGradient(Algorithm):
     `alignprop`: the last 1 to k, at random; `refl`: one prediction of the clean image, at one of the last k steps."""
     last_steps: PositiveInt
     """k: number of final steps to backpropagate through, or to draw a random step from. If absent, runs with `refl`
-    take the last third of the steps, and others 1."""
+    take the last third of the steps, those with `alignprop` all, and others 1."""
     noisings: PositiveInt = 2
     """n: number of times that `draft-lv` adds new noise to each image."""
     kl_weight: NonNegativeFloat = 0.0
@@ -60,8 +60,10 @@ class RewardGradient(Algorithm):
 
     @classmethod
     def recipe(cls, config: RunConfig) -> recipes.Recipe:
-        """Average the weights, and take ReFL in the last third of the steps. See `Algorithm.recipe`."""
+        """Average the weights, and choose `last_steps` for the variant. See `Algorithm.recipe`."""
         variant = config.algorithm.options.get("variant", cls.variant)
+        if variant == "alignprop":
+            return recipes.ALIGNPROP
         return recipes.REFL if variant == "refl" else recipes.REWARD_GRADIENT
 
     @property

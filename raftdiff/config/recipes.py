@@ -44,6 +44,11 @@ def choose_dpo_source(config: RunConfig) -> str:
     return "offline" if config.vote_reward else "online"
 
 
+def choose_relative_beta(config: RunConfig) -> float:
+    """Return DPO's beta for images. IPO stops at a margin of 1 / (2 beta) of the loss, so it needs a lower one."""
+    return 2.0 if config.algorithm.options.get("loss_type") == "ipo" else 20.0
+
+
 def _choose_timestep_fraction(config: RunConfig) -> float:
     options = config.algorithm.options
     chooses_steps = options.get("steps_per_sample") or options.get("last_step")
@@ -115,7 +120,7 @@ DPO_IMAGES: Recipe = {
     **DPO_AS_PUBLISHED,
     **CONTRASTIVE,
     "algorithm.options.relative": True,
-    "algorithm.options.beta": 20.0,
+    "algorithm.options.beta": choose_relative_beta,
     "training.epochs": 4,
 }
 DPO_OFFLINE_IMAGES = DPO_IMAGES | {  # a round takes all pairs, and generates none
@@ -153,6 +158,7 @@ REWARD_GRADIENT: Recipe = {
 REFL = REWARD_GRADIENT | {  # its default variant
     "algorithm.options.last_steps": lambda config: math.ceil(config.sampling.num_rollout_steps / 3)
 }
+ALIGNPROP = REWARD_GRADIENT | {"algorithm.options.last_steps": lambda config: config.sampling.num_rollout_steps}
 
 # -- sft on example images. Steps and batch size are those of diffusers' DreamBooth example for SDXL ------------------
 

@@ -4,7 +4,7 @@ Each run states only its model, prompts, rewards or data, and how it samples. A 
 one of `benchmarks.models.MODELS` and one of `TASKS`, in the rounds of the presets. `TABLE` lists the cases that run by
 default, and their algorithms. Other cases change the guidance scale or the LoRA of the toy model, take its distilled
 student, or replace the reward with noise. `sentiment`, `rings` and the photos download models. Every run resumes from
-its folder in `--output`.
+its folder in `--output`. The case `options` has a table of its own, with the rows of `benchmarks.options`.
 
     python -m benchmarks.recipe
     python -m benchmarks.recipe --cases unet-left transformer-left unet-rating transformer-rating --against 0.5.0
@@ -16,6 +16,8 @@ its folder in `--output`.
     python -m benchmarks.recipe --cases guidance-1.5 guidance-7.5 student
     python -m benchmarks.recipe --cases counting-examples --algorithms sft --seeds 1
     python -m benchmarks.recipe --cases rank-4 rank-64 alpha-4 alpha-64 noise --seeds 0
+    python -m benchmarks.recipe --cases options --seeds 0
+    python -m benchmarks.recipe --cases options --options default dora
 """
 
 from __future__ import annotations
@@ -44,10 +46,11 @@ from raftdiff.core.types import Sample
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.cost_tracker import count_training_passes
 from raftdiff.workflows.evaluate import evaluate_lora
+from raftdiff.workflows.export import export_merged
 from raftdiff.workflows.report import rewrite_report
 from tools.shapes.flow import FLOW_DIR
 
-from . import datasets, subject, tastes, timed_run
+from . import datasets, options, subject, tastes, timed_run
 from .common import TOY_CLIP, TOY_REWARDS, build_parser, print_table, run_or_resume
 from .few_steps import STUDENT_STEPS, find_student
 from .models import MODELS, describe_model
@@ -186,7 +189,7 @@ def describe_cell(model: str, task: str, output: Path, images: int = 0, round_im
     return settings
 
 
-def configure_short_case(model: str, output: Path) -> RunConfig:
+def describe_short_case(model: str, output: Path) -> dict[str, Any]:
     """Return a run of about half a minute on one core, in which RAFT raises the true rating of a toy model."""
     settings = describe_cell(model, "easy", output, images=192, round_images=SMALL_ROUND_IMAGES)
     changes = {
@@ -194,8 +197,13 @@ def configure_short_case(model: str, output: Path) -> RunConfig:
         "sampling": {"num_inference_steps": 10, "rollout_steps": 6},
         "evaluation": {"seeds_per_prompt": 1, "held_out_rewards": ["shapes-oracle"]},
     }
+    return merge_settings(settings, changes)
+
+
+def configure_short_case(model: str, output: Path) -> RunConfig:
+    """Return the configuration of `describe_short_case`."""
     name = f"short-{model}"
-    return parse_config(merge_settings(settings, changes, {"name": name, "output": str(output)}), where=name)
+    return parse_config(describe_short_case(model, output) | {"name": name, "output": str(output)}, where=name)
 
 
 def describe_photos() -> dict[str, Any]:
@@ -297,7 +305,7 @@ def describe_case(case: str, algorithm: str, output: Path, images: int = 0, roun
     elif case in ADAPTERS:
         settings["adapter"] = ADAPTERS[case]
     else:
-        cases = [*TABLE, "MODEL-TASK", "guidance-SCALE", "noise", "counting-examples"]
+        cases = [*TABLE, "MODEL-TASK", "guidance-SCALE", "noise", "counting-examples", "options"]
         cases += [*STUDENT_CASES, *ADAPTERS]
         raise SystemExit(f"unknown case {case}; choose from {', '.join(cases)}")
     return settings
@@ -353,6 +361,28 @@ def measure(case: str, algorithm: str, seed: int, version: str, args: Namespace)
     unquantized = evaluate_lora(result.folder, model=FLOW_DIR)
     base_report = replace(result.reports[0], evaluations=tuple(unquantized.base))
     return replace(result, reports=(base_report, *result.reports[1:]), aligned=tuple(unquantized.aligned))
+
+
+def measure_option(name: str, seed: int, output: Path) -> Result:
+    """Run or resume a row of `benchmarks.options`. Only its last round is evaluated."""
+    option = options.OPTIONS[name]
+    if option.case == "rings":
+        settings = describe_rings(output) | {"rounds": RunConfig().rounds}
+        settings["references"] = {"path": settings["references"], "trigger": options.TRIGGER, "eval_fraction": 0}
+    else:
+        settings = describe_short_case(option.case, output)
+    settings = _name_run(f"options-{name}-{seed}", "raft", seed, output) | settings
+    settings = merge_settings(settings, option.changes, options.prepare_files(name, output))
+    settings["evaluation"] |= {"every": settings["rounds"], "early_stopping": False}
+    if name == "teacher":
+        settings["algorithm"] = {"teacher": str(export_merged(measure_option("default", seed, output).folder))}
+    return train(parse_config(settings, where=name))
+
+
+def print_options(names: Sequence[str], seed: int, output: Path) -> None:
+    """Run or resume rows of `benchmarks.options`, and print their table."""
+    rows = [options.summarize(name, measure_option(name, seed, output)) for name in names]
+    print_table(f"\nGains of the last round on held-out prompts, with seed {seed}", options.COLUMNS, rows)
 
 
 def get_gain_metric(case: str) -> str:
@@ -437,9 +467,15 @@ def main() -> None:
     parser.add_argument("--version", choices=["current", *OLD_COMMITS], default="current", help="of raftdiff")
     parser.add_argument("--against", choices=list(OLD_COMMITS), help="also run this version, and compare with it")
     parser.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE", help="settings instead of the defaults")
+    names = list(options.OPTIONS)
+    parser.add_argument("--options", nargs="+", choices=names, default=names, metavar="NAME", help="rows of `options`")
     args = parser.parse_args()
     rows = []
     for case in args.cases:
+        if case == "options":
+            for seed in args.seeds:
+                print_options(args.options, seed, Path(args.output).absolute())
+            continue
         for algorithm in TABLE.get(case, OTHER_ALGORITHMS) if args.algorithms == ["all"] else args.algorithms:
             try:
                 results = [measure(case, algorithm, seed, args.version, args) for seed in args.seeds]
@@ -450,6 +486,8 @@ def main() -> None:
             if args.against:
                 old_results = [measure(case, algorithm, seed, args.against, args) for seed in args.seeds]
                 rows[-1] += compare_versions(case, results, old_results)
+    if not rows:
+        return
     title = "Gains of the exported LoRA on held-out prompts. The judge is not trained on. Costs are without evaluations"
     print_table(f"\n{title}", COLUMNS + VERSION_COLUMNS if args.against else COLUMNS, rows)
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks import recipe
+from benchmarks import options, recipe
 from raftdiff.assembly.build import build
 from raftdiff.assembly.resolve import create_algorithm
 from raftdiff.config.comparison import merge_settings
@@ -33,6 +33,23 @@ def test_benchmark_has_a_row_for_each_algorithm_and_modality(name, modality, con
     supported = create_algorithm(RunConfig(algorithm=name, model={"modality": modality})).supported_policies
     has_row = any(name in recipe.TABLE[case] for case in cases)
     assert has_row == (not supported or contract in supported)
+
+
+@pytest.mark.parametrize("name", options.OPTIONS)
+def test_benchmark_options_are_valid(name):
+    config = RunConfig.model_validate(merge_settings(recipe.describe_toy_model(5.0), options.OPTIONS[name].changes))
+    create_algorithm(config).validate(config)
+
+
+def test_alignprop_draws_from_all_steps():
+    algorithm = {"name": "reward-gradient", "options": {"variant": "alignprop"}}
+    assert create_algorithm(RunConfig(algorithm=algorithm, sampling={"num_inference_steps": 12})).last_steps == 12
+
+
+@pytest.mark.parametrize(("modality", "beta"), [("image", 2.0), ("text", 0.1)])
+def test_default_beta_of_ipo(modality, beta):
+    algorithm = {"name": "dpo", "options": {"loss_type": "ipo"}}
+    assert create_algorithm(RunConfig(algorithm=algorithm, model={"modality": modality})).beta == beta
 
 
 @pytest.mark.parametrize(

@@ -75,7 +75,8 @@ def describe_case(case: str) -> dict[str, Any]:
     """Return what a case changes in the preset `shapes-votes`. The first held-out reward is the taste."""
     if case in TOY_TASTES:
         prompts = load_preset("shapes-aesthetic").evaluation.prompts
-        return {"evaluation": {"prompts": prompts, "every": 4, "held_out_rewards": [TOY_TASTES[case], ADHERENCE]}}
+        judges = [TOY_TASTES[case], ADHERENCE]
+        return {"evaluation": {"prompts": prompts, "every": 4, "held_out_rewards": judges, "other_prompts": []}}
     if case != "content":
         raise SystemExit(f"unknown case {case}; choose from {', '.join(TOY_TASTES)}, content")
     photos = describe_photos()

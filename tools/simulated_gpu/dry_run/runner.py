@@ -129,7 +129,7 @@ def shorten(config: RunConfig, folder: Path) -> list[str]:
     """
     held_out = (PRESETS_DIR / "held-out.txt").read_text(encoding="utf-8").splitlines()[: config.sampling.batch_size]
     (folder / "held-out.txt").write_text("\n".join(held_out), encoding="utf-8")
-    options = ["--evaluation.prompts=held-out.txt", "--evaluation.seeds_per_prompt=1"]
+    options = ["--evaluation.prompts=held-out.txt", "--evaluation.seeds_per_prompt=1", "--evaluation.other_prompts=[]"]
     if config.data is not None:
         options.append(f"--data.path={write_votes(folder, NUM_VOTES)}")
     if any(reward.uses_run_references for reward in config.rewards):

@@ -198,7 +198,7 @@ def describe_short_case(model: str, output: Path) -> dict[str, Any]:
         "sampling": {"num_inference_steps": 10, "rollout_steps": 6},
         "evaluation": {"seeds_per_prompt": 1, "held_out_rewards": ["shapes-oracle"]},
     }
-    return merge_settings(settings, changes)
+    return merge_settings(settings, changes, WITHOUT_OTHER_PROMPTS)
 
 
 def configure_short_case(model: str, output: Path) -> RunConfig:
@@ -375,7 +375,7 @@ def measure_option(name: str, seed: int, output: Path) -> Result:
         settings = describe_short_case(option.case, output)
     settings = _name_run(f"options-{name}-{seed}", "raft", seed, output) | settings
     settings = merge_settings(settings, option.changes, options.prepare_files(name, output))
-    settings["evaluation"] |= {"every": settings["rounds"], "early_stopping": False}
+    settings["evaluation"] |= {"every": settings["rounds"], "early_stopping": False, "max_final_seeds": 0}
     if name == "teacher":
         settings["algorithm"] = {"teacher": str(export_merged(measure_option("default", seed, output).folder))}
     return train(parse_config(settings, where=name))

@@ -47,6 +47,7 @@ def complete_last_report(session: Session, reports: list[RoundReport]) -> None:
         return time_limit.get_seconds_left_after(run, reports, samples_per_seed * (num_seeds - num_stored_seeds)) >= 0
 
     adapter = load_export_adapter(session.checkpoints.load(chosen.round))
+    session.release_trainer()  # larger images need its memory
     run.policy.load_adapter(adapter)
     for part, pair in _take_remaining_looks(session, chosen.round, final, has_time_for):
         last = reports[-1]
@@ -54,6 +55,7 @@ def complete_last_report(session: Session, reports: list[RoundReport]) -> None:
         reports[-1] = replace(last, final=parts, costs=(*last.costs, *session.collect_costs()))
         restore_trainer(session, session.checkpoints.load(last.round))  # whose checkpoint is written again
         republish_round(session, reports[-1], reports[:-1])
+        session.release_trainer()
         run.policy.load_adapter(adapter)
 
 
@@ -103,7 +105,7 @@ def _take_remaining_looks(
             if not has_time_for(part, next_seeds):
                 run.display.log(f"the result is not clear, but the time is up; measure it with {run.resume_hint}")
                 return
-            run.display.log("the result is not clear yet, so it takes more seeds")
+            run.display.log(f"the result is not clear yet, so each prompt gets {next_seeds} seeds")
             if pair := PARTS[part](session, round, next_seeds):
                 yield part, pair
 

@@ -241,7 +241,7 @@ def test_wildcard_bind_requires_host_name():
 def test_missing_login_is_reported_before_anything_loads(tmp_path, monkeypatch):
     monkeypatch.delenv("RAFTDIFF_APP_LOGIN", raising=False)
     output: list[str] = []
-    with pytest.raises(ConfigError, match="--host 0.0.0.0 .*RAFTDIFF_APP_LOGIN"):
+    with pytest.raises(ConfigError, match="--host .*RAFTDIFF_APP_LOGIN"):
         serve(AppConfig(runs=tmp_path, host="0.0.0.0"), log=output.append)
     assert output == [] and list(tmp_path.iterdir()) == []
 
@@ -427,7 +427,7 @@ def test_client_supplied_path_is_never_read(app, runs, path):
     [
         ("call/models", b'{"data": NaN}'),
         ("call/models", b'{"\\ud800": []}'),
-        ("queue/join", b'{"fn_index": 99, "session_hash": "a", "data": []}'),
+        ("queue/join", b'{"fn_index": 9999, "session_hash": "a", "data": []}'),
     ],
 )
 def test_malformed_body_is_no_server_error(app, path, body):

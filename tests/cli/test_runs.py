@@ -76,8 +76,8 @@ def test_evaluate_compares_lora_with_its_base_on_other_prompts(finished_run):
     assert result.code == 0, result.err
     assert "jpeg" in result.out and "not trained on" not in result.out and "guidance scale 2" in result.out
     assert (finished_run / "metrics.jsonl").read_bytes() == before
-    notice = "The exported round was chosen on these prompts"
-    assert notice not in result.out and notice in run_cli("evaluate", finished_run, "--seeds", 1).out
+    assert "Round 1 is " in result.out
+    assert "prompts of other kinds" not in result.out
 
 
 @pytest.mark.integration

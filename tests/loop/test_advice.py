@@ -66,7 +66,8 @@ def simulate(outcome: str) -> SimulatedRun:
 @pytest.mark.parametrize("training", [{"learning_rate": "auto", "target_drift": 1e-6}, {"learning_rate": 1e-3}])
 def test_advice_changes_the_step_size_of_every_round(tmp_path, training):
     config = make_tiny_config(tmp_path, algorithm={"options": {"baseline": True}}, training=training | {"steps": 4})
-    advice = {advise(config, simulate(outcome)) for outcome in ("broken", "over-optimized", "worse")}
+    outcomes = ("broken", "over-optimized", "worse")
+    advice = {advise(config, simulate(outcome)).partition(" To accept")[0] for outcome in outcomes}
     assert len(advice) == 1
     configs = [follow(config, advice.pop(), "smaller"), config, follow(config, advise(config, simulate("unchanged")))]
     runs = [run_rounds(make_pipeline_run(variant)).reports[1:] for variant in configs]
@@ -129,7 +130,8 @@ def test_advice_to_continue_gets_past_what_ended_the_run(tmp_path, limit):
     if config.budget:  # as large as one round
         config = config.model_copy(update={"budget": count_training_passes(reports)})
     advice = advise(config, simulate("too early"))
-    [command] = re.findall(r"`raftdiff (.+?)`", advice)
+    evaluate, command = re.findall(r"`raftdiff (.+?)`", advice)
+    assert parse_args(evaluate.split()).seeds == 8
     args = parse_args(command.split())
     assert str(args.folder) == str(config.folder)
     continued = follow(config, f"{advice} `rounds: {args.rounds}`", config.name)

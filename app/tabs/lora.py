@@ -151,6 +151,9 @@ def describe_stage(stage: Stage | None) -> str:
     """Say what a run is doing, and how long it will take."""
     if stage is None:
         return "Loading the models. The first time, this includes their download."
+    is_after_training = stage.ends_at is not None and (stage.round == 0 or stage.ends_at < time.time())
+    if stage.name == "evaluate" and is_after_training:
+        return "Comparing the LoRA with the base model · this takes longer if the result is close"
     label = STAGE_LABELS.get(stage.name, "Evaluating" if stage.round else "Evaluating the model before training")
     if stage.ends_at is None:
         return f"{label} · the time left shows after one round"

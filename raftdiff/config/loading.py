@@ -377,6 +377,7 @@ IMMUTABLE_SETTINGS = (
     "evaluation.prompts",
     "evaluation.seeds_per_prompt",
     "evaluation.num_interim_prompts",
+    "evaluation.other_prompts",
     "evaluation.accepted_losses",
     "evaluation.held_out_rewards",
     "evaluation.guidance_scales",

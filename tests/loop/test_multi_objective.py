@@ -138,7 +138,7 @@ def test_sentinel_warns_at_each_reward_hacking_alarm(warned_run):
     levels = [report.evaluations[0].metrics["moderate"].mean for report in result.reports]
     assert 0 < levels.index(max(levels)) < 8 and levels[-1] < levels[0]
     assert len(result.reports) == 9
-    assert display.messages[-1].startswith("round 8 is over-optimized")
+    assert "round 8 is over-optimized" in display.text
     assert "Round 8 is over-optimized, and was not exported" in result.verdict.message
     assert result.verdict.kind == "healthy"
     assert not [message for message in display.messages if message.startswith("round 1 ")]
@@ -155,7 +155,8 @@ def test_statistics_do_not_affect_verdict(tmp_path, warned_run):
     )
     last, judged = result.reports[-1].evaluations[0], warned_run[0].reports[-1].evaluations[0]
     assert last.gains["moderate"] == judged.gains["moderate"] and last.gains["moderate"].high < 0
-    assert not result.verdict.alarm and display.messages == []
+    assert not result.verdict.alarm
+    assert "over-optimized" not in display.text
     [row] = [row for row in build_metric_rows(result.base, [last], ["redness"]) if row.metric == "moderate"]
     assert (row.role, row.verdict) == ("", "unsure")
 

@@ -351,7 +351,7 @@ def test_run_without_signal_stops_and_finds_nothing(tmp_path):
     result = run_rounds(run)
     assert result.reports[-1].round == 3
     assert "no signal" in display.text
-    assert "found nothing" in result.verdict.advice
+    assert result.verdict.summary.startswith("There is no reason to use")
 
 
 @pytest.mark.integration
@@ -383,7 +383,7 @@ def test_command_does_not_offer_to_load_a_lora_that_gained_nothing(tmp_path, cap
     evaluation = ["--evaluation.prompts=[a red cross, a blue circle]", "--sampling.num_inference_steps=2"]
     main(["train", "--preset=demo", f"--output={tmp_path}", "--tracker=none", *options, *evaluation])
     output = capsys.readouterr().out
-    assert "found nothing" in output.splitlines()[-1]
+    assert "docs/recipe.md#no-gain" in output.splitlines()[-1]
     assert "load it" not in output
 
 

@@ -14,7 +14,7 @@ from raftdiff.assembly.devices import build_accelerator
 from raftdiff.assembly.resumed_config import prepare_resume
 from raftdiff.config.comparison import load_compare_config
 from raftdiff.config.loading import PRESETS_DIR, load_preset, load_saved_config, validate_settings
-from raftdiff.config.overrides import format_generation_settings, read_run_config
+from raftdiff.config.overrides import format_generation_settings, override_config, read_run_config
 from raftdiff.config.paths import find_unused_name
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
@@ -81,6 +81,8 @@ def demo(args: Namespace, console: Console) -> None:
     preset = load_preset(DEMOS[args.task])
     name = find_unused_name(args.output, preset.name)
     config = preset.model_copy(update={"name": name, "output": args.output, "seed": args.seed})
+    if preset.name == "demo":  # further seeds would add a third to a newcomer's wait
+        config = override_config(config, evaluation={"max_final_seeds": config.evaluation.seeds_per_prompt})
     console.print(DEMO_GOALS[args.task], soft_wrap=True)
     result = _train_and_print(config, console)
     diversity = result.aligned[0].metrics["diversity"].mean / result.base[0].metrics["diversity"].mean

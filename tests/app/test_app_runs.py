@@ -200,6 +200,8 @@ def test_stage_and_time_left_reach_the_app(tab, monkeypatch):
     display.on_round_end(replace(run.reports[1], costs=(replace(run.reports[1].costs[0], seconds=3 * 3600),)))
     display.stage(2, "sample", 8)
     assert describe_stage(tab.queue.read_stage("first")) == "Generating images · about 3 h left"
+    display.stage(0, "evaluate", 8)  # the base model's part of the final evaluation
+    assert describe_stage(tab.queue.read_stage("first")).startswith("Comparing the LoRA")
 
 
 def test_selecting_a_model_frees_the_previous_one(tab, tmp_path):

@@ -54,7 +54,8 @@ def test_empty_answers_count_against_the_model(tmp_path):
     algorithm = {"name": "dpo", "options": {"nll_weight": 0}}  # the paper's loss drives this model to empty answers
     run = make_run(tmp_path, {"brevity": lambda text: -len(text.split()) or -20}, algorithm=algorithm)
     result = run_rounds(run)
-    texts = [sample.text for sample in open_evaluation_store(result.folder, 1.0).list_samples(1)]
+    store = open_evaluation_store(result.config.paths.final / "held-out", 1.0)
+    texts = [sample.text for sample in store.list_samples(1)]
     assert texts.count("") > len(texts) / 2
     # An empty answer counts as the longest one, of 6 words.
     assert result.aligned[0].per_sample["reward"] == tuple(-len(text.split()) or -6 for text in texts)

@@ -47,7 +47,6 @@ def _iter_prompts(run: Run, first_round: int) -> Iterator[Prompt]:
     """Yield the prompts that the remaining rounds use unless samples tie, with repetitions."""
     config = run.config
     yield from run.held_out
-    yield from run.other_prompts
     yield from (job.prompt for job in make_jobs_without_trigger(config, run.held_out))
     if run.algorithm.trains_on != "data" and run.writer is None:
         rounds = iter_round_prompts(run.prompts, per_round=config.prompts.per_round, seed=config.seed)
@@ -60,3 +59,4 @@ def _iter_prompts(run: Run, first_round: int) -> Iterator[Prompt]:
             yield prompt
             if CAPTION_WITHOUT_TRIGGER in prompt.metadata:
                 yield replace(prompt, text=prompt.metadata[CAPTION_WITHOUT_TRIGGER])
+    yield from run.other_prompts

@@ -397,7 +397,7 @@ def test_exported_round_is_evaluated_at_the_full_size(tmp_path, plain_run):
     [base], [aligned] = result.final["full-size"].base, result.final["full-size"].aligned
     assert aligned.per_sample["prediction_norm"] != base.per_sample["prediction_norm"]
     assert base.per_sample["redness"] != result.base[0].per_sample["redness"]
-    assert {sample.size for pair in result.list_full_size_pairs() for sample in pair} == {(32, 48)}
+    assert {sample.size for pair in result.list_final_pairs("full-size") for sample in pair} == {(32, 48)}
     assert "At 48x32 pixels" in result.report_path.read_text()
 
     expected = load(read_exported_adapter(plain_run.folder))

@@ -97,6 +97,7 @@ def align_and_count_late_encodings(
         "model": {"offload": offload, "negative_prompt": "blurry"},
         "sampling": {"guidance_scale": 2.0},
         "training": {"caption_dropout": 0.5, "precision": "fp32"},
+        "evaluation": {"other_prompts": ["an owl"]},
     }
     result = align_briefly(pipeline, output, PROMPTS, rounds=2, prompts_per_round=1, held_out=["a fox"], **settings)
     torch.testing.assert_close(pipeline.text_encoder.state_dict(), original_weights, rtol=0, atol=0)
@@ -116,4 +117,4 @@ def test_text_encoder_is_needed_again_only_if_cache_is_lost(tmp_path: Path, monk
 def test_prompts_beyond_limit_are_encoded_in_their_round(tmp_path: Path, monkeypatch):
     monkeypatch.setattr("raftdiff.loop.prompt_encoding.MAX_PROMPTS", 2)  # the held-out one, and that of round 1
     _, num_calls = align_and_count_late_encodings(tmp_path, "stages")
-    assert num_calls == 1
+    assert num_calls == 2  # in round 2, and in the final evaluation

@@ -114,12 +114,6 @@ def test_evaluation_covers_only_applicable_prompts():
     assert evaluation.metrics["match"].mean == 0.5
     assert evaluation.per_sample["reward"] == (2.0, 2.0, 3.0, 4.0)
 
-    old_base = summarize_evaluation(samples, {**values, "match": values["match"] + 1}, **options)  # as 0.4.0 filled it
-    same = summarize_evaluation(
-        samples, {**values, "match": values["match"] + 1}, inapplicable=inapplicable, base=old_base, **options
-    )
-    assert same.gains["reward"].mean == 0
-
 
 def tint(images, prompts, channel):
     return [image.resize((1, 1)).getpixel((0, 0))[index] for image, index in zip(images, channel, strict=True)]

@@ -89,7 +89,7 @@ def two_way_interval(values: np.ndarray | Sequence[float], prompts: Sequence[str
 
     def compute_variance(cluster_N: np.ndarray) -> float:
         count = count_clusters(cluster_N)
-        return np.square(np.bincount(cluster_N, weights=influence_N)).sum() * count / (count - 1)
+        return float(np.square(np.bincount(cluster_N, weights=influence_N)).sum()) * count / (count - 1)
 
     by_prompt = compute_variance(prompt_N)
     by_seed = compute_variance(seed_N)

@@ -53,6 +53,10 @@ class ImageEncoder(Features):
     model: Any
     """The torch module."""
     preprocess: Preprocessing
+    weights_from: str | None = None
+    """See `Reward.weights_from`."""
+    models: Sequence[torch.nn.Module] = ()
+    """See `Reward.models`."""
 
     def __init__(self, device: str, dtype: Dtype) -> None:
         """Create an empty cache. Subclasses set `model` and `preprocess`."""

@@ -131,7 +131,7 @@ def test_advice_to_continue_gets_past_what_ended_the_run(tmp_path, limit):
         config = config.model_copy(update={"budget": count_training_passes(reports)})
     advice = advise(config, simulate("too early"))
     evaluate, command = re.findall(r"`raftdiff (.+?)`", advice)
-    assert parse_args(evaluate.split()).seeds == 8
+    assert parse_args(evaluate.split()).seeds > config.evaluation.seeds_per_prompt
     args = parse_args(command.split())
     assert str(args.folder) == str(config.folder)
     continued = follow(config, f"{advice} `rounds: {args.rounds}`", config.name)

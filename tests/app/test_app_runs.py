@@ -151,7 +151,7 @@ def test_keep_improving_adds_rounds_once(tab):
 
 
 @pytest.mark.parametrize("action", ["improve", "resume"])
-def test_run_of_an_earlier_version_is_shown_and_says_how_to_continue(tab, action):
+def test_run_of_an_earlier_version_is_shown_with_advice(tab, action):
     run = tab.workspace.runs.open("first")
     run.paths.config.write_text(dump_saved_config(run.config).replace(f"format: {RUN_FORMAT}", "format: 1"))
     assert run.result.verdict.summary in show(tab, "first")

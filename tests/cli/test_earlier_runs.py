@@ -57,7 +57,7 @@ def test_python_api_does_not_resume_either(earlier_run, model):
     assert read_modification_times(earlier_run) == before
 
 
-def test_run_without_a_lora_is_told_to_start_again(earlier_run):
+def test_run_without_a_lora_must_start_again(earlier_run):
     shutil.rmtree(earlier_run / "lora")
     shutil.rmtree(earlier_run / "rounds")
     assert "start again" in run_cli_failing("resume", earlier_run, code=1)

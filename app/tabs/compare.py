@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from pathlib import Path
 
 import gradio as gr
@@ -53,6 +53,14 @@ UPDATE_URL_JS = """(link) => {
 HINT = "Every model starts from the same noise, so all differences come from the model."
 
 
+@dataclass(frozen=True)
+class _Board:
+    """What to generate: a comparison, or a grid if it has the names and values of two axes."""
+
+    settings: ComparisonSettings
+    axes: tuple[str, ...] = ()
+
+
 class CompareTab:
     """The Compare tab, with the grid and the gallery. `folder` takes its temporary downloads."""
 
@@ -61,8 +69,8 @@ class CompareTab:
         self.templates = templates
         self.gallery = gallery
         self.folder = folder
-        # For a reload, by base model: the settings that were generated last, and those that were edited since.
-        self._latest: dict[str, ComparisonSettings] = {}
+        # For a reload, by base model: what was generated last, and the settings that were edited since.
+        self._latest: dict[str, _Board] = {}
         self._drafts: dict[str, ComparisonSettings] = {}
 
     # -- layout ---------------------------------------------------------------------------------------------------
@@ -90,7 +98,7 @@ class CompareTab:
         opened = opener.click(
             self._open,
             [self.link, self.loras, self.shown_model, self.lora_names],
-            [*form, *outputs, self.pending],
+            [*form, *self.axes, *outputs, self.pending],
             js="(_, loras) => [location.search, loras, null, null]",
             trigger_mode="always_last",
             **options,
@@ -101,7 +109,7 @@ class CompareTab:
             opened.success(self._generate, self.pending, outputs, **options),
             gr.on(triggers, self._submit, form, outputs, trigger_mode="always_last", **options),
             reward_added.success(self._submit, form, outputs, **options),
-            self.grid_button.click(self._generate_grid, {*form, *self.axes}, outputs, **options),
+            self.grid_button.click(self._submit, {*form, *self.axes}, outputs, **options),
         ):
             event.success(None, self.link, None, js=UPDATE_URL_JS)
             finish_action(event)
@@ -169,16 +177,19 @@ class CompareTab:
             return {self.pending: None, **(self._list_loras(models, new_loras + selected, {}) if new_loras else {})}
 
         latest = self._latest.get(models.model.path)
-        draft = self._drafts.get(models.model.path) if not run and settings in (None, latest) else None
+        latest_settings = latest.settings if latest else None
+        draft = self._drafts.get(models.model.path) if not run and settings in (None, latest_settings) else None
         if settings is None:
             newest = sorted(models.loras, key=lambda name: -get_mtime(models.loras[name].path))
             settings = draft = (draft or workspace.defaults).model_copy(update={"loras": tuple(newest[:3]), "mix": {}})
+        updates = self._fill_form(models, draft or settings)
+        if run:
+            return updates | {self.pending: _Board(settings), self.results: ""}
+        if latest and settings == latest.settings:
+            updates.update(zip(self.axes, latest.axes, strict=False))
+            return updates | {self.pending: latest, self.results: ""}
         # Any site can link to settings, so those that the user has not generated before wait for a click.
-        pending = settings if run or settings == latest else None
-        return self._fill_form(models, draft or settings) | {
-            self.pending: pending,
-            self.results: "" if pending else pages.render_placeholder("Click Generate", HINT),
-        }
+        return updates | {self.pending: None, self.results: pages.render_placeholder("Click Generate", HINT)}
 
     def _fill_form(self, models: ModelManager, settings: ComparisonSettings) -> Updates:
         rewards = models.reward_names
@@ -252,24 +263,34 @@ class CompareTab:
 
     def _submit(self, form: Form, request: gr.Request) -> Iterator[Updates]:
         self.workspace.load()  # a busy GPU is reported first, because it leaves the form empty
-        yield from self._generate(self._read_form(form), request)
+        axes = tuple(form[field] for field in self.axes if field in form)  # only the grid's button sends them
+        yield from self._generate(_Board(self._read_form(form), axes), request)
 
-    def _generate(self, settings: ComparisonSettings | None, request: gr.Request) -> Iterator[Updates]:
-        if settings is None:
+    def _generate(self, board: _Board | None, request: gr.Request) -> Iterator[Updates]:
+        if board is None:
             yield {self.link: ""}
             return
         models = self.workspace.load().models
-        on_status = self.requests.start(request)
-        rows: list[ComparisonRow] = []
         yield {self.status: ""}
         try:
-            for rows in generate_comparison(settings, models, on_status):
-                yield {self.results: pages.render("board", rows=rows, best_of=settings.best_of)}
+            if board.axes:
+                yield from self._generate_grid(models, board, request)
+            else:
+                yield from self._generate_comparison(models, board.settings, request)
         except Cancelled:
             yield {self.status: pages.render_status("Canceled. Completed images are shown below.")}
             return
-        if settings != self._latest.get(models.model.path):
-            self._latest[models.model.path] = self._drafts[models.model.path] = settings
+        if board != self._latest.get(models.model.path):
+            self._latest[models.model.path] = board
+            self._drafts[models.model.path] = board.settings
+        yield {self.link: "?" + board.settings.to_query()}
+
+    def _generate_comparison(
+        self, models: ModelManager, settings: ComparisonSettings, request: gr.Request
+    ) -> Iterator[Updates]:
+        rows: list[ComparisonRow] = []
+        for rows in generate_comparison(settings, models, self.requests.start(request)):
+            yield {self.results: pages.render("board", rows=rows, best_of=settings.best_of)}
         # Each session has one archive. The client chooses the session id, so it is hashed before use in a path.
         session_folder = hashlib.sha256(str(request.session_hash).encode()).hexdigest()[:16]
         download = self.folder / session_folder / "raftdiff-images.zip"
@@ -281,24 +302,16 @@ class CompareTab:
         self.gallery.add(images)
         yield {
             self.status: pages.render_status(f"Generated {len(images)} images. Click one to zoom.", "done"),
-            self.link: "?" + settings.to_query(),
             self.download: gr.DownloadButton(value=str(download), visible=True),
         }
 
-    def _generate_grid(self, form: Form, request: gr.Request) -> Iterator[Updates]:
-        models = self.workspace.load().models
-        settings = self._read_form(form)
-        x, x_values, y, y_values = (form[field] for field in self.axes)
-        grid = plan_grid(models, settings, (x, x_values), (y, y_values))
+    def _generate_grid(self, models: ModelManager, board: _Board, request: gr.Request) -> Iterator[Updates]:
+        x, x_values, y, y_values = board.axes
+        grid = plan_grid(models, board.settings, (x, x_values), (y, y_values))
         [prompt] = {cell.prompts[0] for cells in grid.values() for cell in cells.values()}  # with its triggers
         rows: dict[str, dict[str, GeneratedImage]] = {}
-        yield {self.status: ""}
-        try:
-            for rows in generate_grid(grid, models, self.requests.start(request)):
-                yield {self.results: pages.render("grid", prompt=prompt, rows=rows)}
-        except Cancelled:
-            yield {self.status: pages.render_status("Canceled. Completed rows are shown below.")}
-            return
+        for rows in generate_grid(grid, models, self.requests.start(request)):
+            yield {self.results: pages.render("grid", prompt=prompt, rows=rows)}
         images = []
         for row, cells in grid.items():
             for column, cell in cells.items():

@@ -250,7 +250,7 @@ class StartTab:
         if form[self.goal] == "votes":
             yield pages.render_status(f"You vote first. After {MIN_VOTES} votes, one click trains the LoRA.")
             return
-        yield pages.render("plan", summary="Estimating…", details="")
+        yield pages.render("plan", summary="Estimating…", details="", warnings=[])
         if form[self.goal]:  # so that opening the app does not start the worker
             yield self._render_estimate(form)
 

@@ -10,6 +10,7 @@ import io
 import multiprocessing
 import os
 import signal
+from collections.abc import Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
@@ -23,7 +24,7 @@ from raftdiff.core.errors import RaftdiffError
 from raftdiff.planning.display import print_plan_details
 from raftdiff.planning.gpus import match_gpu_name
 from raftdiff.planning.planner import plan_run
-from raftdiff.planning.summary import format_summary
+from raftdiff.planning.summary import format_summary, list_warnings
 from raftdiff.runtime.programs import configure_log_messages, configure_logging
 from raftdiff.runtime.terminal import Console
 
@@ -43,6 +44,8 @@ class Estimate:
     """One sentence."""
     details: str
     """Warnings, the table of stages, and notes."""
+    warnings: Sequence[str] = ()
+    """The warnings alone, which the page shows without a click."""
 
 
 def estimate_run(config: RunConfig, on_status: StatusFn, *, measure: bool) -> Estimate:
@@ -153,4 +156,4 @@ def _make_estimate(config: RunConfig, gpu: str | None, probe: bool) -> Estimate 
         print_plan_details(plan, Console(file=details, width=LINE_WIDTH, color_system=None))
     except (RaftdiffError, OSError) as error:
         return RaftdiffError(str(error))
-    return Estimate(format_summary(plan), details.getvalue().rstrip())
+    return Estimate(format_summary(plan), details.getvalue().rstrip(), list_warnings(plan))

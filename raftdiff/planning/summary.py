@@ -83,6 +83,12 @@ def list_warnings(plan: Plan) -> list[str]:
     if plan.config.model.path in MODELS.names():
         return warnings  # the thresholds below are for large models, not for the built-in toy models
 
+    if _may_undo_distillation(plan):
+        warnings.append(
+            f"if the model is distilled to {plan.config.sampling.num_inference_steps} steps, "
+            f"{plan.config.algorithm.name} can undo that and blur its images: train its undistilled version, or set "
+            "model.training_adapter (docs/few-step-models.md)"
+        )
     min_updates = MIN_UPDATES_WITH_DRIFT if plan.config.training.follows_drift else MIN_UPDATES
     if plan.optimizer_steps < min_updates:
         updates = _format_updates(plan.optimizer_steps)
@@ -110,6 +116,12 @@ def list_warnings(plan: Plan) -> list[str]:
             f"each round takes all {plan.prompts:,} prompts, so {num_samples:,} {plan.noun}: set prompts.per_round"
         )
     return warnings
+
+
+def _may_undo_distillation(plan: Plan) -> bool:
+    """Return whether a model that is sampled like a distilled one is trained with the plain denoising loss."""
+    has_plain_loss = not (plan.algorithm.trains_on_sampling_steps or plan.algorithm.baseline)
+    return has_plain_loss and plan.config.sampling.is_distilled and not plan.config.model.training_adapter
 
 
 def _estimate_required_evaluations(plan: Plan) -> float:

@@ -570,6 +570,8 @@ def test_estimate_follows_form(runs, open_empty_app, tmp_path):
     expect(page.locator("#rd-plan")).to_contain_text("rounds: 12,")
     expand_section(page, "#rd-advanced")
     expect(page.get_by_role("textbox", name="Rounds")).to_have_value("12")
+    page.get_by_role("textbox", name="Rounds").fill("1")
+    expect(page.locator("#rd-plan .warning", has_text="changes little")).to_be_visible()
     page.click("#rd-estimate")
     expect(page.locator("#rd-plan")).to_contain_text("estimated from a probe")
 
@@ -603,7 +605,7 @@ def test_keep_improving_leads_to_a_file_with_more_rounds(runs, open_empty_app, t
 
 
 @pytest.mark.slow
-def test_grid_sweeps_two_settings_and_fills_gallery(app, visit):
+def test_grid_survives_a_reload_and_fills_gallery(app, visit):
     page = visit(app)
     page.fill("#rd-prompts textarea", "a yellow star")
     expand_section(page, "#rd-grid")
@@ -612,6 +614,11 @@ def test_grid_sweeps_two_settings_and_fills_gallery(app, visit):
     page.fill("#rd-ys textarea, #rd-ys input", "7-8")
     page.click("#rd-grid-draw")
     expect(page.locator("#rd-compare-status .done")).to_contain_text("4 images")
+    expect(page).to_have_url(re.compile("prompt=a.yellow"))
+    page.reload()
+    expect(page.locator("#rd-compare-status .done")).to_contain_text("4 images")
+    expand_section(page, "#rd-grid")
+    expect(page.locator("#rd-xs textarea, #rd-xs input")).to_have_value("1, 3")
     assert page.locator("#rd-board th[scope=col]").all_inner_texts() == ["steps 1", "steps 3"]
     assert page.locator("#rd-board th[scope=row]").all_inner_texts() == ["seed 7", "seed 8"]
 

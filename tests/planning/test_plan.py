@@ -402,6 +402,27 @@ def test_overtrained_rows_warn(tmp_path):
     assert warning.startswith("each row is trained on 25 times")  # 100 steps of 8 on 32 pairs
 
 
+@pytest.mark.parametrize(
+    ("algorithm", "steps", "adapter", "warns"),
+    [
+        ("dpo", 8, None, True),
+        ("dpo", 28, None, False),
+        ("dpo", 8, "owner/adapter", False),
+        ("raft", 8, None, False),
+        ("reward-gradient", 8, None, False),
+    ],
+)
+def test_plain_loss_on_a_few_step_model_warns(algorithm, steps, adapter, warns):
+    config = RunConfig(
+        model={"path": "Tongyi-MAI/Z-Image-Turbo", "training_adapter": adapter},
+        prompts="packaged:train",
+        rewards=["clip"],
+        algorithm=algorithm,
+        sampling={"num_inference_steps": steps, "guidance_scale": 1},
+    )
+    assert any("model.training_adapter" in line for line in list_warnings(plan(config))) == warns
+
+
 def test_invalid_options_are_rejected():
     assert "--probe" in run_cli_failing("plan", "--gpu", "H100", "--probe")
     assert "--gpu 'rtx 4091' is not known; did you mean 'RTX 4090'?" in run_cli_failing("plan", "--gpu", "rtx 4091")

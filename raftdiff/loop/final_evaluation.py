@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 
 from raftdiff.config.schema import ImageSize
 from raftdiff.core.errors import ScoringError, truncate
@@ -103,7 +104,8 @@ def _take_remaining_looks(
     for part, pair in latest.items():
         while pair and (next_seeds := choose_next_look(run.config, part, pair)):
             if not has_time_for(part, next_seeds):
-                run.display.log(f"the result is not clear, but the time is up; measure it with {run.resume_hint}")
+                command = "raftdiff.evaluate_lora" if run.has_user_objects else f"raftdiff evaluate {run.config.folder}"
+                run.display.log(f"the result is not clear, but the time is up; measure it with `{command}`")
                 return
             run.display.log(f"the result is not clear yet, so each prompt gets {next_seeds} seeds")
             if pair := PARTS[part](session, round, next_seeds):
@@ -144,25 +146,25 @@ def _evaluate_full_size(session: Session, round: int, num_seeds: int) -> PairedE
 
 
 def _evaluate_other_prompts(session: Session, round: int, num_seeds: int) -> PairedEvaluation | None:
-    """Evaluate with the rewards that can score the base model's samples. None if there is no valid one."""
+    """Evaluate with the rewards that can score both models' samples. None if the base model has no valid one."""
     if not session.run.other_prompts:
         return None
     run = replace(session.run, held_out=session.run.other_prompts, cache=None)
     run.display.log(f"evaluating round {round} on {len(run.held_out)} prompts of other kinds")
     part = _open_part(session, run, "other-prompts", num_seeds)
     jobs = sampling.make_held_out_jobs(part.config, run.held_out)
-    with part.stage(0, "evaluate", len(jobs) * (1 + len(run.rewards) + len(run.held_out_rewards))):
-        store = part.open_evaluation_store()
+    store = part.open_evaluation_store()
+    generate = partial(sampling.run_jobs, run, jobs, store, stop=part.stop, guidance_scale=part.guidance_scales[0])
+    with part.stage(round, "evaluate", 2 * len(jobs) * (1 + len(run.rewards) + len(run.held_out_rewards))):
         with run.policy.reference():
-            samples = sampling.run_jobs(run, jobs, store, 0, stop=part.stop, guidance_scale=part.guidance_scales[0])
-        if all(sample.invalid_reason for sample in samples):
+            base_samples = generate(0)
+        if all(sample.invalid_reason for sample in base_samples):
             run.display.log("the base model has no valid sample for these prompts, so they are left out")
             return None
-        rewards = [weighted for weighted in run.rewards if _can_judge(part, weighted, samples)]
-        judges = [weighted for weighted in run.held_out_rewards if _can_judge(part, weighted, samples)]
-    # From here on, a sample that cannot be scored counts against the model, and does not end the run.
-    lenient = run.config.model_copy(update={"max_failed": 1.0})
-    run = replace(run, config=lenient, rewards=rewards, held_out_rewards=judges)
+        samples_by_round = {0: base_samples, round: generate(round)}
+        rewards = [weighted for weighted in run.rewards if _can_judge(part, weighted, samples_by_round)]
+        judges = [weighted for weighted in run.held_out_rewards if _can_judge(part, weighted, samples_by_round)]
+    run = replace(run, rewards=rewards, held_out_rewards=judges)
     return _evaluate_both_models(_open_part(session, run, "other-prompts", num_seeds), round)
 
 
@@ -173,19 +175,22 @@ PARTS: dict[FinalPart, Callable[[Session, int, int], PairedEvaluation | None]] =
 }
 
 
-def _can_judge(session: Session, weighted: WeightedReward, samples: Sequence[Sample]) -> bool:
-    """Score the base model's samples. A user's reward may know only the prompts of the run, without declaring it."""
+def _can_judge(session: Session, weighted: WeightedReward, samples_by_round: Mapping[int, Sequence[Sample]]) -> bool:
+    """Score both models' samples. A user's reward may know only the prompts of the run, without declaring it."""
     reward = weighted.reward
     if isinstance(reward, ReferenceReward):  # other prompts need not resemble the examples
         return False
     store = session.open_evaluation_store()
+    scores = {}
     try:
-        values = scoring.compute_reward_values(session.run, samples, [weighted], store, 0, stop=session.stop)
+        for round, samples in samples_by_round.items():
+            values = scoring.compute_reward_values(session.run, samples, [weighted], store, round, stop=session.stop)
+            scores[round] = values[reward.name]
     except ScoringError as error:
         cause = truncate(repr(error.__cause__)) if error.__cause__ else "no scores"
         session.run.display.log(f"reward {reward.name!r} cannot judge these prompts ({cause})")
         return False
-    return not values[reward.name].isnan().all()
+    return not scores[0].isnan().all()
 
 
 def _open_part(session: Session, run: Run, part: FinalPart, num_seeds: int) -> Session:

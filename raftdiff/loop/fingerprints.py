@@ -21,6 +21,7 @@ from raftdiff.core.errors import ChangedRunError, DataError, ResumeError, Weight
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Sample
+from raftdiff.functional.evaluation import count_samples
 from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.checks import Check, report_check
 from raftdiff.runtime.distributed import all_gather, broadcast
@@ -28,6 +29,7 @@ from raftdiff.storage.files import CHECKSUM_PLACEHOLDER, add_checksum, read_veri
 from raftdiff.storage.metrics import read_metrics
 
 from .run import Run, Session
+from .sampling import make_held_out_jobs
 
 BASE_MODEL = "the base model (model.path, adapter.init_from)"
 EXAMPLE_IMAGES = "the example images (references)"
@@ -283,12 +285,10 @@ def _recorded_fingerprints(session: Session) -> dict[str, str]:
     if not reports:
         return {}
     samples = session.open_evaluation_store().list_samples(0)
-    columns = reports[0].evaluations[0].per_sample.values()
-    num_evaluated = max((len(column) for column in columns), default=0)
-    if len(samples) != num_evaluated:  # some are lost
+    if len(samples) != count_samples(reports[0].evaluations[0]):  # some are lost
         return {}
     stored_ids = {sample.prompt.id for sample in samples}
-    if stored_ids == {prompt.id for prompt in session.run.held_out}:
+    if stored_ids == {job.prompt.id for job in make_held_out_jobs(session.config, session.run.held_out)}:
         return {}
     return {EVALUATION_PROMPTS: _hash(sorted(stored_ids))}
 

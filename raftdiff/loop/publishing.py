@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from raftdiff.core.errors import DeviceMemoryError, SamplingError, truncate
+from raftdiff.core.errors import ConfigError, EndpointError, SamplingError, ScoringError, truncate
 from raftdiff.core.types import (
     Evaluation,
     Example,
@@ -227,6 +227,7 @@ def republish_round(session: Session, report: RoundReport, earlier: Sequence[Rou
         report: the new report of the last round.
         earlier: the reports of the base model and of all earlier rounds.
     """
+    session.wait_for_everyone()  # the others may still be reading the checkpoint
     if session.is_main:
         session.check_lock()
         lines = session.paths.metrics.read_bytes().splitlines(keepends=True)
@@ -280,16 +281,16 @@ def export_if_sampling_fails(session: Session, reports: Sequence[RoundReport]) -
 
 
 @contextmanager
-def export_if_out_of_memory(session: Session, reports: Sequence[RoundReport]) -> Iterator[None]:
-    """Context manager that exports the best round if the last evaluation does not fit, as at a larger image size."""
+def export_if_evaluation_fails(session: Session, reports: Sequence[RoundReport]) -> Iterator[None]:
+    """Context manager that exports the best round if the last evaluation does not fit, or a reward fails in it."""
     try:
         yield
-    except DeviceMemoryError as error:
+    except (ConfigError, EndpointError, ScoringError) as error:
         is_alone = session.run.accelerator.num_processes == 1  # other processes may still be evaluating
         if not is_alone or not any(report.evaluations for report in reports[1:]):
             raise
         result = finish_run(session, reports)
-        raise DeviceMemoryError(
+        raise type(error)(
             f"{error}. Round {result.exported.round} is exported to {result.lora_path}, without the last evaluation"
         ) from error
 

@@ -281,6 +281,8 @@ def _check_settings(run: Run, checkpoint: Checkpoint | None) -> None:
     allowed = {key for key in changes if differs_only_in_paths(key, *differences[key]) and may_move(run.config, key)}
     if "sampling.samples_per_prompt" in changes:
         allowed.add("algorithm.options.keep")  # it counts among these samples
+    if run.config.evaluation.other_prompts == []:
+        allowed.add("evaluation.other_prompts")  # so that a run can finish if a reward cannot take them
     forbidden = [change for key, change in changes.items() if is_immutable(key) and key not in allowed]
     if forbidden:
         raise ChangedRunError(f"{folder} was started with different settings ({'; '.join(forbidden)}): restore them")

@@ -36,6 +36,7 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
         TrainingError: the trial step failed. See `run_trial_step` for its other errors.
         SamplingError: the model generates NaN. If earlier rounds were evaluated, the best of them is exported first.
         DeviceMemoryError: a single sample does not fit. If the last evaluation raises it, the best round is exported.
+        ScoringError: a reward fails too often. If the last evaluation raises it, the best round is exported.
         Interrupted: SIGTERM or Ctrl-C; `resume` continues from there.
         StorageError: a file cannot be written.
         OutageError: the object store of `remote_uri` stayed unreachable.
@@ -52,7 +53,7 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
                 reports.append(publishing.publish_base(session, evaluation.evaluate_base(session)))
             with publishing.export_if_sampling_fails(session, reports):
                 take_rounds(session, reports, first_step=first_step)
-                with publishing.export_if_out_of_memory(session, reports):
+                with publishing.export_if_evaluation_fails(session, reports):
                     complete_last_report(session, reports)
             return publishing.finish_run(session, reports)
 

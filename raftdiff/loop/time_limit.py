@@ -11,6 +11,7 @@ import time
 from collections.abc import Sequence
 
 from raftdiff.core.types import Phase, Prompt, RoundReport
+from raftdiff.functional.evaluation import count_samples
 from raftdiff.functional.sequential_test import needs_fresh_seeds
 from raftdiff.runtime.distributed import broadcast
 
@@ -114,7 +115,7 @@ def _count_prompts_in_time(
 
 
 def _count_evaluation_samples(reports: Sequence[RoundReport]) -> int:
-    return sum(len(evaluation.per_sample.get("reward", ())) for evaluation in reports[0].evaluations)
+    return sum(map(count_samples, reports[0].evaluations))
 
 
 def _estimate_sample_seconds(reports: Sequence[RoundReport]) -> float:

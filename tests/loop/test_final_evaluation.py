@@ -17,7 +17,7 @@ from raftdiff.assembly.prompts import build_other_prompts, build_prompts
 from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import load_preset
 from raftdiff.config.schema import RunConfig
-from raftdiff.core.errors import ConfigError
+from raftdiff.core.errors import ConfigError, ScoringError
 from raftdiff.core.types import Prompt
 from raftdiff.loop import time_limit
 from raftdiff.loop.rounds import run_rounds
@@ -138,6 +138,57 @@ def test_other_prompts_take_the_rewards_that_can_score_them(tmp_path):
     assert result.verdict.kind == "healthy"
     assert result.verdict.summary.endswith("on other kinds of prompts, oracle got worse.")
     assert OTHER_PROMPTS[-1] in result.report_path.read_text(encoding="utf-8").partition('id="curves"')[0]
+
+
+def test_outage_on_other_prompts_does_not_count_against_the_model(tmp_path):
+    scored = []
+
+    def judge(images: list[Any], prompts: list[str]) -> list[float]:
+        scored.extend(prompt for prompt in prompts if prompt in OTHER_PROMPTS)
+        if len(scored) > 2 * len(OTHER_PROMPTS):  # those of the base model
+            raise ConnectionError
+        return redness(images, prompts)
+
+    run = make_run(configure(tmp_path, other_prompts=OTHER_PROMPTS), judge)
+    assert "other kinds" not in run_rounds(run).verdict.summary
+    assert "'redness' cannot judge" in run.display.text
+
+
+def test_outage_on_fresh_seeds_still_exports_the_lora(tmp_path):
+    def judge(images: list[Any], prompts: list[str]) -> list[float]:
+        if "fresh seeds" in run.display.text:
+            raise ConnectionError
+        return redness(images, prompts)
+
+    run = make_run(configure(tmp_path), judge)
+    with pytest.raises(ScoringError, match="is exported to"):
+        run_rounds(run)
+    assert run.config.paths.lora.exists()
+    assert "held-out" in run_rounds(make_run(run.config), resume=True).reports[-1].final
+
+
+def test_run_resumes_without_other_prompts_that_break_its_reward(tmp_path):
+    def judge(images: list[Any], prompts: list[str]) -> list[float]:
+        return redness(images, prompts) if prompts[0] in PROMPTS else []
+
+    with pytest.raises(ConfigError, match="is exported to"):
+        run_rounds(make_run(configure(tmp_path, other_prompts=OTHER_PROMPTS), judge))
+    assert run_rounds(make_run(configure(tmp_path, other_prompts=[]), judge), resume=True).verdict.kind == "healthy"
+
+
+def test_run_with_interim_prompts_resumes_without_its_fingerprints(tmp_path):
+    config = configure(tmp_path, num_interim_prompts=4)
+    result = run_rounds(make_run(config))
+    config.paths.fingerprints.unlink()
+    assert run_rounds(make_run(config), resume=True).verdict == result.verdict
+
+
+def test_time_limit_counts_the_texts_of_a_run_without_a_reward(tmp_path):
+    run = make_run(configure(tmp_path, rounds=1).model_copy(update={"minutes": 1000}))
+    base = run_rounds(run).reports[0]
+    evaluation = replace(base.evaluations[0], per_sample={"kl": [0.0] * 16})
+    base = replace(base, evaluations=(evaluation,), costs=(replace(base.costs[0], seconds=1600.0, decodes=0),))
+    assert time_limit.get_seconds_left_after(run, [base], 32) == pytest.approx(57_000 - 3200, abs=600)
 
 
 @pytest.mark.parametrize(

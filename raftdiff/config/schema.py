@@ -419,8 +419,8 @@ class SamplingConfig(BaseConfig):
     """Number of denoising steps."""
     rollout_steps: Annotated[PositiveInt | None, IMAGE_ONLY] = None
     """Number of denoising steps of the images that a run trains on. Evaluations take `num_inference_steps`. If absent,
-    losses that compare good and bad images take at most 10, unless the model is distilled, and all others take
-    `num_inference_steps` (docs/recipe.md#cheap-rounds)."""
+    policy gradients and losses that compare good and bad images take at most 10, unless the model is distilled, and
+    all others take `num_inference_steps` (docs/recipe.md#cheap-rounds)."""
     trajectory_sampler: Annotated[TrajectorySampler, IMAGE_ONLY] = "sde"
     """How flow-matching models add noise to the trajectories: `sde` as in Flow-GRPO, or `cps`, coefficients-preserving
     sampling (arXiv 2509.05952), which leaves none of the added noise in the images."""

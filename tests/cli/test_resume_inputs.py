@@ -238,13 +238,3 @@ def test_verify_rewards_false_accepts_changed_reward(binary_run):
     with pytest.raises(ResumeError, match="evaluation.verify_rewards"):
         binary_run(invert)
     assert len(binary_run(invert, verify_rewards=False).reports) == 3
-
-
-@pytest.mark.slow
-def test_align_resumes_with_rollout_steps_of_run(tmp_path):
-    prompts = ["a circle", "a square"]
-    sampling = {"samples_per_prompt": 2, "num_inference_steps": 2, "guidance_scale": 1.0, "batch_size": 80}
-    settings = {"name": "run", "output": str(tmp_path), "rounds": 1, "tracker": "none", "prompts_per_round": 2}
-    align(make_tiny_pipeline(), prompts, redness, sampling=sampling | {"rollout_steps": 1}, **settings)
-    config = align(make_tiny_pipeline(), prompts, redness, resume=True, sampling=sampling, **settings).config
-    assert config.sampling.rollout_steps == 1

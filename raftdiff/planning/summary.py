@@ -104,7 +104,8 @@ def list_warnings(plan: Plan) -> list[str]:
             f"each row is trained on {repeats:.0f} times, and the model may memorize it: lower training.epochs or "
             "steps, or use more prompts or data"
         )
-    evaluation_fraction = plan.stages["evaluate"].passes / max(1, plan.total_passes)
+    evaluation_passes = sum(work.passes for stage, work in plan.stages.items() if stage in ("evaluate", "final"))
+    evaluation_fraction = evaluation_passes / max(1, plan.total_passes)
     if evaluation_fraction > MAX_EVALUATION_FRACTION and not learns_subject:
         warnings.append(
             f"evaluations take {evaluation_fraction:.0%} of all passes: raise evaluation.every, or lower "

@@ -389,7 +389,7 @@ def test_command_prints_summary_first(monkeypatch, tmp_path):
     warned = [line.removeprefix("warning: ").split(":")[0] for line in others if line.startswith("warning: ")]
     assert warned == [
         "the model changes little in 8 updates",
-        "evaluations take 52% of all passes",
+        "evaluations take 61% of all passes",
         "each round takes all 1,397 prompts, so 2,794 images",
     ]
 

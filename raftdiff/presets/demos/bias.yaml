@@ -3,8 +3,8 @@
 name: bias
 budget: null
 base:
-  # Each round moves the model towards the rarer class, however little rarer it is, so many rounds overshoot.
-  rounds: 2
+  # Each round moves the model towards the rarer class, however little rarer it is, so a second one overshoots.
+  rounds: 1
   model:
     path: google/ddpm-cifar10-32
     scheduler: DPMSolverMultistepScheduler
@@ -19,7 +19,6 @@ base:
   # So few steps are the setting of a distilled model, which this is not.
   training: {target_drift: 0.1, timesteps: balanced}
   evaluation:
-    every: 2
     seeds_per_prompt: 48
     held_out_rewards:
       - {name: image-stats, label: sharpness, options: {metric: sharpness}}

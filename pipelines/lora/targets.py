@@ -44,7 +44,7 @@ def find_target_modules(
         # The weight of the LM head may be tied to the embeddings.
         get_lm_head = getattr(denoiser, "get_output_embeddings", None)
         lm_head = get_lm_head() if get_lm_head else None
-        excluded = set(unsupported)
+        excluded = {*unsupported, *_list_ip_adapter_layers(denoiser)}
         for base in type(denoiser).__mro__:
             excluded.update(_match_suffixes(layers, NON_PORTABLE_MODULES.get(base.__name__, ())))
         return [name for name, module in layers.items() if module is not lm_head and name not in excluded]
@@ -69,6 +69,15 @@ def find_target_modules(
 def _match_suffixes(names: Iterable[str], suffixes: Sequence[str]) -> list[str]:
     dotted_suffixes = tuple(f".{suffix}" for suffix in suffixes)
     return [name for name in names if f".{name}".endswith(dotted_suffixes)]
+
+
+def _list_ip_adapter_layers(denoiser: torch.nn.Module) -> list[str]:
+    """List the layers that an IP-Adapter has added. The base model lacks them, so ComfyUI has no place for them."""
+    names: list[str] = []
+    for prefix, module in denoiser.named_modules():
+        if "IPAdapter" in type(module).__name__:  # its projections and attention processors have no common base class
+            names.extend(name for name, _ in module.named_modules(prefix=prefix))
+    return names
 
 
 def _find_unsupported_layers(model: torch.nn.Module, layers: Mapping[str, torch.nn.Module]) -> dict[str, str]:

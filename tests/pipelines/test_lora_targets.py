@@ -10,6 +10,7 @@ from raftdiff.assembly.resolve import resolve
 from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.lora.read import read_lora
+from raftdiff.pipelines.lora.targets import find_target_modules
 from support.families import assert_trains, make_pipeline, make_policy
 
 
@@ -70,3 +71,8 @@ def test_file_for_comfyui_has_all_targets(family: str, tmp_path):
     file = tmp_path / "all.safetensors"
     policy.save_for_comfyui(file, {})
     assert read_lora(file, policy.pipeline).keys() == policy.adapter_state().keys()
+
+
+def test_ip_adapter_adds_no_targets():
+    with_adapter = find_target_modules(make_pipeline("sd-ip-adapter").unet, "all")
+    assert with_adapter == find_target_modules(make_pipeline("sd-eps").unet, "all")

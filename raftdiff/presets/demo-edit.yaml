@@ -1,8 +1,8 @@
 # The toy edit model with a ground-truth reward for edits, aligned in minutes. `raftdiff demo edit` runs it.
 name: demo-edit
-rounds: 2
+rounds: 16
 model: {path: shapes-edit}
-prompts: {source: shapes-edit:all/1024/11, per_round: 512}
+prompts: {source: shapes-edit:all/1024/11, per_round: 64}
 rewards:
   - {name: shapes-edit}
 # Many images with few samples each: with few images, the model memorizes them instead of learning instructions.
@@ -10,7 +10,7 @@ sampling: {samples_per_prompt: 2, batch_size: 64, num_inference_steps: 10, guida
 # Few steps with little guidance are the settings of a distilled model, which this is not.
 training: {target_drift: 0.1, timesteps: balanced}
 evaluation:
-  every: 2
+  every: 16
   seeds_per_prompt: 2
   # The sampling settings were chosen on other prompts, shapes-edit:all/48/12.
   prompts: shapes-edit:all/128/13

@@ -20,6 +20,7 @@ from raftdiff.shapes.edits import EDIT_KINDS, Edit, judge_edit, parse_edit, rand
 from raftdiff.shapes.prompts import edits
 from raftdiff.shapes.rewards import ShapesEditReward
 from raftdiff.shapes.scenes import Scene, SceneObject, render
+from raftdiff.storage.metrics import read_finished_reports
 from support.cli import run_cli
 
 CIRCLE = SceneObject(shape="circle", rgb=(220, 40, 40), x=40, y=20, radius=10)
@@ -121,3 +122,10 @@ def test_demo_reports_on_unseen_edits(tmp_path, monkeypatch):
     prompts, held_out = ({p.id for p in some} for some in build_prompts(load_preset("demo-edit")))
     chosen_on = {p.id for p in load_prompts("shapes-edit:all/48/12")}
     assert len(held_out) == 128 and not held_out & prompts and not held_out & chosen_on
+
+
+@pytest.mark.slow
+def test_demo_learns_correct_edits(tmp_path):
+    assert run_cli("demo", "edit", "--output", tmp_path, "--seed", 1).code == 0  # its rounds were chosen with seed 0
+    last = read_finished_reports(tmp_path / "demo-edit")[-1]
+    assert last.evaluations[0].gains["edit-strict"].mean > 0.02

@@ -1,6 +1,6 @@
 """Draw all held-out images of a run of the photos demo, before and after training. Take the seed with the median gain.
 
-python docs/make_photo_grid.py runs/photos/raft-2 docs/images/photos.png
+python docs/make_photo_grid.py runs/photos/raft-1 docs/images/photos.png
 """
 
 from __future__ import annotations

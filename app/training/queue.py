@@ -41,7 +41,7 @@ from raftdiff.reporting.display import STAGE_FILE_ENV, Stage
 from raftdiff.runtime.interrupts import STOP_FILE_ENV
 from raftdiff.storage.files import write_file
 from raftdiff.storage.lock import is_locked
-from raftdiff.storage.metrics import is_finished
+from raftdiff.storage.metrics import needs_resume, read_failed_stage
 
 logger = logging.getLogger(__name__)
 
@@ -117,9 +117,10 @@ class TrainingQueue:
             return "stopping" if was_stopped else "training"
         if is_locked(paths.lock):
             return "training"
-        if not was_stopped and get_mtime(paths.lora) < get_mtime(self.folder / name / "started"):
+        has_exported = get_mtime(paths.lora) >= get_mtime(self.folder / name / "started")
+        if queued and not was_stopped and (not has_exported or read_failed_stage(paths.folder)):
             return "failed"
-        return "finished" if is_finished(paths.folder) else "stopped"
+        return "stopped" if needs_resume(paths.folder) else "finished"
 
     def was_stopped(self, name: str) -> bool:
         """Return whether `stop` was called since the run was last started."""

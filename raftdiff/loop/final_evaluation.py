@@ -95,21 +95,24 @@ def _take_remaining_looks(
         "other-prompts": list_other_looks(run.config, len(run.other_prompts))[0],
         "full-size": 1,
     }
-    latest: dict[FinalPart, PairedEvaluation | None] = dict(taken)
+    latest = dict(taken)
     for part, num_seeds in first_seeds.items():
         if part not in taken and (pair := PARTS[part](session, round, num_seeds)):
             latest[part] = pair
             yield part, pair
 
     for part, pair in latest.items():
-        while pair and (next_seeds := choose_next_look(run.config, part, pair)):
+        while next_seeds := choose_next_look(run.config, part, pair):
             if not has_time_for(part, next_seeds):
                 command = "raftdiff.evaluate_lora" if run.has_user_objects else f"raftdiff evaluate {run.config.folder}"
                 run.display.log(f"the result is not clear, but the time is up; measure it with `{command}`")
                 return
             run.display.log(f"the result is not clear yet, so each prompt gets {next_seeds} seeds")
-            if pair := PARTS[part](session, round, next_seeds):
-                yield part, pair
+            larger = PARTS[part](session, round, next_seeds)
+            if larger is None or pair.aligned[0].per_sample.keys() - larger.aligned[0].per_sample.keys():
+                break  # a reward has failed since the last look, whose findings must not be lost
+            pair = larger
+            yield part, pair
 
 
 def _keep_side_metrics(new: PairedEvaluation, old: PairedEvaluation) -> PairedEvaluation:
@@ -164,7 +167,9 @@ def _evaluate_other_prompts(session: Session, round: int, num_seeds: int) -> Pai
         samples_by_round = {0: base_samples, round: generate(round)}
         rewards = [weighted for weighted in run.rewards if _can_judge(part, weighted, samples_by_round)]
         judges = [weighted for weighted in run.held_out_rewards if _can_judge(part, weighted, samples_by_round)]
-    run = replace(run, rewards=rewards, held_out_rewards=judges)
+    # Samples with NaN count against the model, and do not end the run.
+    lenient = run.config.model_copy(update={"max_failed": 1.0})
+    run = replace(run, config=lenient, rewards=rewards, held_out_rewards=judges)
     return _evaluate_both_models(_open_part(session, run, "other-prompts", num_seeds), round)
 
 

@@ -276,7 +276,7 @@ def export_if_sampling_fails(session: Session, reports: Sequence[RoundReport]) -
     except SamplingError as error:
         if not any(report.evaluations for report in reports[1:]):
             raise
-        result = finish_run(session, reports)
+        result = finish_run(session, reports, failed_stage="sample")
         raise SamplingError(f"{error}. Round {result.exported.round} is exported to {result.lora_path}") from error
 
 
@@ -289,18 +289,19 @@ def export_if_evaluation_fails(session: Session, reports: Sequence[RoundReport])
         is_alone = session.run.accelerator.num_processes == 1  # other processes may still be evaluating
         if not is_alone or not any(report.evaluations for report in reports[1:]):
             raise
-        result = finish_run(session, reports)
+        result = finish_run(session, reports, failed_stage="evaluate")
         raise type(error)(
             f"{error}. Round {result.exported.round} is exported to {result.lora_path}, without the last evaluation"
         ) from error
 
 
-def finish_run(session: Session, reports: Sequence[RoundReport]) -> Result:
+def finish_run(session: Session, reports: Sequence[RoundReport], *, failed_stage: str | None = None) -> Result:
     """Load the best round's adapter into the policy, export it, and write the report. All processes must call this.
 
     Args:
         session: the run in progress.
         reports: the reports of the base model and of all finished rounds.
+        failed_stage: the stage whose error ends the run, if any. The manifest of the adapter records it.
 
     Returns:
         The result. In the main process, its `notes` list any problems with the export, model card and report.
@@ -317,7 +318,7 @@ def finish_run(session: Session, reports: Sequence[RoundReport]) -> Result:
         session.check_lock()
         # The folder `lora` comes second, because it marks the run as finished.
         result = replace(result, comfyui_path=_export_for_comfyui(session, result.exported.round, notes.append))
-        notes += _export_adapter(run, result, session.open_evaluation_store())
+        notes += _export_adapter(run, result, session.open_evaluation_store(), failed_stage)
         with _log_write_errors("the report", notes.append):
             write_run_report(result, session.store, warn=run.display.log)
         for note in notes:
@@ -362,7 +363,7 @@ def _export_for_comfyui(session: Session, round: int, warn: Callable[[str], None
     return written
 
 
-def _export_adapter(run: Run, result: Result, evaluation_store: SampleStore) -> list[str]:
+def _export_adapter(run: Run, result: Result, evaluation_store: SampleStore, failed_stage: str | None) -> list[str]:
     """Write the policy's adapter and its model card to the folder `lora`, and return a note for each problem.
 
     An export that fails verification is kept. The manifest and the model card then record the mismatch too.
@@ -371,6 +372,8 @@ def _export_adapter(run: Run, result: Result, evaluation_store: SampleStore) -> 
     meta = {"round": result.exported.round, "rounds": result.reports[-1].round, "fingerprint": run.policy.fingerprint()}
     if result.comfyui_path:
         meta["comfyui_lora"] = result.comfyui_path.name
+    if failed_stage:
+        meta["failed_stage"] = failed_stage
     with publish_folder(result.lora_path, meta=meta) as staging:
         difference = run.policy.export(staging, build_provenance(run.config, run.data, run.initial_tags))
         if difference:

@@ -35,8 +35,9 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
         RunLockedError: another process is writing to the folder.
         TrainingError: the trial step failed. See `run_trial_step` for its other errors.
         SamplingError: the model generates NaN. If earlier rounds were evaluated, the best of them is exported first.
-        DeviceMemoryError: a single sample does not fit. If the last evaluation raises it, the best round is exported.
-        ScoringError: a reward fails too often. If the last evaluation raises it, the best round is exported.
+        DeviceMemoryError: a single sample does not fit.
+        ScoringError: a reward fails too often. If the last evaluation raises this or the error above, a run in a single
+            process exports its best round first.
         Interrupted: SIGTERM or Ctrl-C; `resume` continues from there.
         StorageError: a file cannot be written.
         OutageError: the object store of `remote_uri` stayed unreachable.

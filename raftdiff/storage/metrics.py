@@ -85,6 +85,19 @@ def is_finished(run_folder: Path) -> bool:
     return all(report.round <= rounds for report in read_metrics(RunPaths(run_folder).metrics))
 
 
+def read_failed_stage(run_folder: Path) -> str | None:
+    """Return `sample` or `evaluate` if a run exported its LoRA after an error in that stage, or else None."""
+    try:
+        return read_meta(RunPaths(run_folder).lora).get("failed_stage")
+    except OSError:
+        return None
+
+
+def needs_resume(run_folder: Path) -> bool:
+    """Return True if a run is not finished, or lacks its last evaluation. See `is_finished` for errors."""
+    return not is_finished(run_folder) or read_failed_stage(run_folder) == "evaluate"
+
+
 def find_comfyui_lora(run_folder: Path, round: int | None = None) -> Path | None:
     """Find the file for ComfyUI that a run wrote with its folder `lora`, even if the run has been renamed since.
 

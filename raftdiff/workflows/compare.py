@@ -25,7 +25,7 @@ from raftdiff.reporting.comparison import write_results
 from raftdiff.reporting.comparison_report import write_comparison_report
 from raftdiff.reporting.outcomes import Comparison, RunOutcome, read_outcome, summarize_methods
 from raftdiff.runtime.interrupts import Interrupted
-from raftdiff.storage.metrics import is_finished
+from raftdiff.storage.metrics import needs_resume
 from raftdiff.storage.samples import open_baseline_store, open_evaluation_store
 
 from .progress import DisplayFactory, create_logging_display
@@ -89,7 +89,7 @@ def compare_methods(
                 f"{run_config.folder} holds a run with other settings ({', '.join(changes)}); give the comparison a "
                 "new name"
             )
-        if not is_finished(run_config.folder):
+        if needs_resume(run_config.folder):
             with make_display(run_config) as display:
                 display.log(f"{run_config.name}:")
                 try:

@@ -29,12 +29,12 @@ from raftdiff.app.training.votes import save_blind_test
 from raftdiff.app.workspace import Workspace
 from raftdiff.config.loading import RUN_FORMAT, dump_saved_config
 from raftdiff.config.schema import ModelConfig, RewardConfig
-from raftdiff.core.errors import ConfigError, ResumeError, WeightsError
+from raftdiff.core.errors import ConfigError, ResumeError, ScoringError, WeightsError
 from raftdiff.core.types import Prompt
 from raftdiff.reporting.charts import build_round_curves
 from raftdiff.reporting.display import STAGE_FILE_ENV, create_display
 from raftdiff.storage.blind_test import read_blind_test
-from raftdiff.storage.files import MANIFEST, publish_folder, verify_manifest
+from raftdiff.storage.files import MANIFEST, publish_folder, verify_manifest, write_file
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import append_metrics, read_metrics
 from raftdiff.storage.samples import SampleStore
@@ -166,6 +166,24 @@ def test_keep_improving_works_after_a_stop_in_its_first_round(tab):
     run.paths.config.write_text(dump_saved_config(run.config.model_copy(update={"rounds": 4})))  # as `resume` does
     assert ">finished<" in click(tab, "stop", "first")
     assert ">waiting<" in click(tab, "improve", "first")
+
+
+def test_run_whose_final_evaluation_fails_offers_its_file_and_a_resume(tab, runs, monkeypatch):
+    def fail(*args: Any) -> None:
+        raise ScoringError("the judge is down")
+
+    monkeypatch.setattr("raftdiff.loop.rounds.complete_last_report", fail)
+    with pytest.raises(ScoringError):
+        make_run(tab.queue.runs, "next", runs.parent / "model")
+    assert ">stopped<" in show(tab, "next")
+
+    started = tab.queue.folder / "next" / "started"  # as if the app had started it
+    write_file(started, b"")
+    os.utime(started, (1, 1))
+    page = show(tab, "next")
+    assert ">failed<" in page
+    assert "Resume" in page
+    assert "rd-download" in page
 
 
 def test_run_that_is_stopped_while_waiting_can_be_resumed(tab, runs):

@@ -18,12 +18,13 @@ from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import load_preset
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError, ScoringError
-from raftdiff.core.types import Prompt
+from raftdiff.core.types import NON_FINITE_PIXELS, Prompt, Sample
 from raftdiff.loop import time_limit
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run, open_session
 from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.reward_models.function import FunctionReward
+from raftdiff.storage.metrics import needs_resume
 from raftdiff.storage.samples import open_evaluation_store
 from raftdiff.workflows.evaluate import evaluate_lora
 from support.tiny_runs import (
@@ -164,7 +165,41 @@ def test_outage_on_fresh_seeds_still_exports_the_lora(tmp_path):
     with pytest.raises(ScoringError, match="is exported to"):
         run_rounds(run)
     assert run.config.paths.lora.exists()
+    assert needs_resume(run.config.folder)
     assert "held-out" in run_rounds(make_run(run.config), resume=True).reports[-1].final
+    assert not needs_resume(run.config.folder)
+
+
+def test_outage_in_a_later_look_keeps_the_scores_of_the_earlier_one(tmp_path):
+    def oracle(images: list[Any], prompts: list[str]) -> list[float]:
+        if "not clear yet" in run.display.text:
+            raise ConnectionError
+        scores = zip(redness(images, prompts), prompts, strict=True)
+        return [-score if prompt in other_prompts[:8] else score for score, prompt in scores]
+
+    other_prompts = [f"other {index}" for index in range(12)]  # fewer get only one look
+    config = configure(tmp_path, other_prompts=other_prompts)
+    run = make_run(config, held_out_rewards=[FunctionReward(oracle, "oracle")])
+    result = run_rounds(run)
+    assert "'oracle' cannot judge" in run.display.text
+    assert result.final["other-prompts"].aligned[0].gains["oracle"].mean < 0
+
+
+def test_nan_on_other_prompts_counts_against_the_model(tmp_path, monkeypatch):
+    run = make_run(configure(tmp_path, other_prompts=OTHER_PROMPTS))
+    generate = run.policy.sample
+    seen_seeds = set()
+
+    def overflow(*args: Any, **kwargs: Any) -> list[Sample]:
+        samples = generate(*args, **kwargs)
+        for index, sample in enumerate(samples):
+            if sample.prompt.text in OTHER_PROMPTS[:4] and sample.seed in seen_seeds:  # the base model goes first
+                samples[index] = replace(sample, invalid_reason=NON_FINITE_PIXELS)
+            seen_seeds.add(sample.seed)
+        return samples
+
+    monkeypatch.setattr(run.policy, "sample", overflow)
+    assert "on other kinds of prompts, its samples are broken" in run_rounds(run).verdict.summary
 
 
 def test_run_resumes_without_other_prompts_that_break_its_reward(tmp_path):

@@ -56,9 +56,9 @@ def format_duration(seconds: float | None) -> str:
 # Below each limit in seconds: the unit, its length in seconds, and the step to round to.
 ESTIMATE_ROUNDING: list[tuple[float, str, int, float]] = [
     (20, "s", 1, 1),
-    (120, "s", 1, 10),
+    (115, "s", 1, 10),
     (20 * 60, "min", 60, 1),
-    (120 * 60, "min", 60, 5),
+    (117.5 * 60, "min", 60, 5),
     (10 * 3600, "h", 3600, 0.5),
     (48 * 3600, "h", 3600, 1),
     (math.inf, "days", 86400, 0.5),

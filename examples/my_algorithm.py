@@ -85,8 +85,9 @@ def main() -> None:
             "evaluation": {"prompts": "shapes:single/64/2", "held_out_rewards": [{"name": "shapes-oracle"}]},
         }
     )
-    run = raftdiff.build(config, allow_code=True)
-    result = raftdiff.run_rounds(run)
+    with raftdiff.create_display(config) as display:
+        run = raftdiff.build(config, allow_code=True, display=display)
+        result = raftdiff.run_rounds(run)
     print(result.verdict.message)
     print(result.report_path)
 

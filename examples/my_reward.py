@@ -62,8 +62,8 @@ def main() -> None:
         reward=ColorfulnessReward(),
         held_out_rewards=["shapes-oracle"],  # measured, never trained on
         name="my-reward",
-        rounds=2,
-        prompts_per_round=64,
+        rounds=4,
+        prompts_per_round=8,
         sampling={"batch_size": 64, "num_inference_steps": 16, "guidance_scale": 1.0},
     )
     print(result.verdict.message)

@@ -48,7 +48,7 @@ def train_rewards(folder: Path) -> Path:
         rounds=1,
         rewards="length",
         prompts={"source": TRAIN_PROMPTS, "per_round": None},
-        evaluation={"prompts": HELD_OUT_PROMPTS[:2]},
+        evaluation={"prompts": HELD_OUT_PROMPTS[:2], "other_prompts": []},  # only the samples of this run are used
         training={"steps": 1},
         **SHARED_SETTINGS,
     )

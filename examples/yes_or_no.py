@@ -76,6 +76,7 @@ def train_rewards(folder: Path) -> Path:
         prompts=TRAIN_PROMPTS,
         sampling={"samples_per_prompt": 4, "num_inference_steps": 10, "guidance_scale": 1.5},
         training={"steps": 1},
+        evaluation={"other_prompts": []},  # only the samples of this run are used
         tracker="none",
     )
     principles = [

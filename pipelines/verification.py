@@ -33,6 +33,7 @@ MIN_RELATIVE_CHANGE = 1e-5  # smaller changes of an output are rounding, even in
 NOISE_FACTOR = 5  # a change counts if it is this many times the rounding, or the spread of identical passes
 LOSS_SCALE = 1024  # so that gradients do not underflow in fp16
 PREDICTED_CHANGES = (1e-2, 2e-3, 4e-4)  # of the loss, relative to its value: one for each step size that is tried
+LARGE_PREDICTED_CHANGE = 0.25  # in bf16, the output of a layer may round those steps away
 MAX_SLOPE_RATIO = 2  # between the measured and the predicted change of the loss, either way
 MAX_SLOPE_SPREAD = 0.2  # of the measured slopes, relative to the largest; more is rounding or curvature
 MAX_ROUNDED_SLOPE_RATIO = 4  # 16 bits may round a part of each step away
@@ -232,12 +233,15 @@ def _check_slope(
         with swap_parameters(parameters, values):
             return float(measure_loss())
 
+    def measure_ratio(relative_change: float) -> float:
+        predicted = relative_change * abs(loss)
+        step_size = predicted / squared_norm
+        return (measure_after_step(step_size) - measure_after_step(-step_size)) / (2 * predicted)
+
     name = f"the gradient of the {position} layers predicts the loss"
     ratios = []
     for relative_change in PREDICTED_CHANGES:
-        predicted = relative_change * abs(loss)
-        step_size = predicted / squared_norm
-        ratio = (measure_after_step(step_size) - measure_after_step(-step_size)) / (2 * predicted)
+        ratio = measure_ratio(relative_change)
         if not math.isfinite(ratio):
             report_check(Check(name=name, outcome="warning", message="the loss is not finite after a step"))
             return
@@ -246,9 +250,15 @@ def _check_slope(
             return
         ratios.append(ratio)
 
-    ratio = median(ratios)
     steps_agree = max(ratios) - min(ratios) < MAX_SLOPE_SPREAD * max(map(abs, ratios))
     is_coarse = epsilon >= torch.finfo(torch.float16).eps
+    if is_coarse and not steps_agree:  # otherwise, the curvature over a large step could hide a wrong gradient
+        ratio = measure_ratio(LARGE_PREDICTED_CHANGE)
+        if 1 / MAX_SLOPE_RATIO <= ratio <= MAX_SLOPE_RATIO:
+            report_check(Check(name=name, outcome="passed", value=ratio))
+            return
+
+    ratio = median(ratios)
     could_be_rounding = is_coarse and 1 / MAX_ROUNDED_SLOPE_RATIO <= ratio <= MAX_ROUNDED_SLOPE_RATIO
     outcome: Outcome = "failed" if steps_agree and not could_be_rounding else "warning"
     message = (

@@ -11,6 +11,7 @@ from diffusers import FlowMatchLCMScheduler
 from peft import LoKrConfig, inject_adapter_in_model
 
 import raftdiff
+from benchmarks import recipe
 from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import ALGORITHMS
@@ -335,6 +336,19 @@ def test_slightly_wrong_slope_is_warning_in_16_bits(tmp_path: Path):
     check = checks["the gradient of the last layers predicts the loss"]
     assert check.outcome == "warning"
     assert check.value == pytest.approx(1 / 3, rel=0.3)
+
+
+@pytest.mark.integration
+@pytest.mark.processor
+@pytest.mark.parametrize(("factor", "is_correct"), [(1.0, True), (10.0, False)])
+def test_only_the_correct_gradient_of_a_trained_model_passes_in_bf16(factor: float, is_correct: bool, tmp_path: Path):
+    # Unlike a random model's, its loss is so low that a step which changes it by 1% is rounded away.
+    run = raftdiff.build(recipe.configure("transformer-bf16-easy", "raft", 0, tmp_path))
+    layer = run.policy.denoiser.proj_out
+    layer.register_forward_hook(lambda _, args, out: out.detach() + factor * (out - out.detach()))
+    with run.checks.activate(strict=False):
+        run_trial_step(run)
+    assert all(check.outcome == "passed" for check in run.checks) == is_correct
 
 
 @pytest.mark.integration

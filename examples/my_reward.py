@@ -59,7 +59,7 @@ def main() -> None:
         pipeline,
         prompts="shapes:single/256/1",
         held_out="shapes:single/64/2",
-        reward=[ColorfulnessReward(), raftdiff.ClipReward(model="shapes")],  # CLIP keeps the colors of the prompt
+        reward=ColorfulnessReward(),
         held_out_rewards=["shapes-oracle"],  # measured, never trained on
         name="my-reward",
         rounds=4,

@@ -47,17 +47,19 @@ def complete_last_report(session: Session, reports: list[RoundReport]) -> None:
         num_stored_seeds = latest.seeds_per_prompt if part in reports[-1].final else 0
         return time_limit.get_seconds_left_after(run, reports, samples_per_seed * (num_seeds - num_stored_seeds)) >= 0
 
-    adapter = load_export_adapter(session.checkpoints.load(chosen.round))
-    session.release_trainer()  # larger images need its memory
-    run.policy.load_adapter(adapter)
+    def load_chosen_round() -> None:
+        session.release_trainer()  # larger images need its memory
+        # Read each time: Windows cannot replace a checkpoint while its tensors are mapped.
+        run.policy.load_adapter(load_export_adapter(session.checkpoints.load(chosen.round)))
+
+    load_chosen_round()
     for part, pair in _take_remaining_looks(session, chosen.round, final, has_time_for):
         last = reports[-1]
         parts = {**last.final, part: _keep_side_metrics(pair, chosen) if part == "held-out" else pair}
         reports[-1] = replace(last, final=parts, costs=(*last.costs, *session.collect_costs()))
         restore_trainer(session, session.checkpoints.load(last.round))  # whose checkpoint is written again
         republish_round(session, reports[-1], reports[:-1])
-        session.release_trainer()
-        run.policy.load_adapter(adapter)
+        load_chosen_round()
 
 
 def repeat_final_evaluation(run: Run, round: int, num_candidates: int) -> dict[FinalPart, PairedEvaluation]:

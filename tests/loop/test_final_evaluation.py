@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+import sys
 import weakref
 import zlib
 from collections.abc import Callable
@@ -111,6 +113,22 @@ def test_run_that_dies_in_the_final_evaluation_resumes(tmp_path, num_stages):
     with pytest.raises(SystemExit):
         run_rounds(make_run(config, noise, display=display))
     assert run_rounds(make_run(config, noise), resume=True).final == whole.final
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_no_checkpoint_is_mapped_when_it_is_deleted(tmp_path, monkeypatch):
+    """Windows cannot delete the folder of a mapped file."""
+    rmtree = shutil.rmtree
+    is_mapped = []
+
+    def record(path: Path, **kwargs: Any) -> None:
+        is_mapped.append(str(path) in Path("/proc/self/maps").read_text(encoding="utf-8"))
+        rmtree(path, **kwargs)
+
+    monkeypatch.setattr(shutil, "rmtree", record)
+    for rounds in (1, 4):
+        run_rounds(make_run(configure(tmp_path, rounds, other_prompts=OTHER_PROMPTS)), resume=rounds > 1)
+    assert set(is_mapped) == {False}
 
 
 def test_looks_that_exceed_the_time_limit_are_left_for_a_resume(tmp_path, monkeypatch):

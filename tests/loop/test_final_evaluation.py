@@ -39,6 +39,8 @@ from support.tiny_runs import (
     redness,
 )
 
+pytestmark = pytest.mark.integration
+
 PROMPTS = [f"prompt {index}" for index in range(8)]
 OTHER_PROMPTS = [f"other {index}" for index in range(6)]
 
@@ -96,7 +98,6 @@ def test_sdxl_preset_evaluates_432_to_912_images():
     assert plan.further_looks.images == 480
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("num_stages", [1, 2, 5, 7, 9])
 def test_run_that_dies_in_the_final_evaluation_resumes(tmp_path, num_stages):
     whole = run_rounds(make_run(configure(tmp_path / "whole", other_prompts=OTHER_PROMPTS), noise))
@@ -262,7 +263,6 @@ def test_default_other_prompts_differ_in_kind(settings, count, kinds):
     assert {prompt.metadata.get("kind") for prompt in prompts} == kinds
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(("rounds", "max_final_seeds"), [(1, 4), (2, 4), (2, 0)])
 def test_evaluate_gives_the_verdict_of_the_run(tmp_path, rounds, max_final_seeds):
     config = configure(tmp_path, rounds, other_prompts=OTHER_PROMPTS, max_final_seeds=max_final_seeds)

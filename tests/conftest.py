@@ -5,11 +5,13 @@ from __future__ import annotations
 import gc
 import os
 from collections.abc import Callable, Iterator
+from functools import cache
 from pathlib import Path
 
 os.environ |= {"HF_HUB_DISABLE_TELEMETRY": "1", "TOKENIZERS_PARALLELISM": "false"}
 os.environ.setdefault("HF_HUB_OFFLINE", "1")  # `make test-hub` sets it to 0
 
+import httpx2
 import pytest
 import torch
 
@@ -37,6 +39,14 @@ def temporary_plan_cache(tmp_path_factory) -> Iterator[None]:
     """Keep plans out of the user's cache. Setting XDG_CACHE_HOME would also hide the downloaded models."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raftdiff.planning.cache.get_cache_path", tmp_path_factory.mktemp("cache").joinpath)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def shared_ssl_context() -> Iterator[None]:
+    """Load the certificates once, and not for each of the hundreds of judges and teachers."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(httpx2, "create_ssl_context", cache(httpx2.create_ssl_context))
         yield
 
 

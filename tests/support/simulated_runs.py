@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -27,6 +28,23 @@ from raftdiff.functional.preferences import pairwise_accuracy
 from raftdiff.functional.verdict import Verdict, collect_evidence, compute_run_verdict
 
 
+@dataclass(frozen=True)
+class _Outputs:
+    """Samples that can be the key of a cache: `contents` has all that `_measure` reads of them."""
+
+    samples: Sequence[Sample] = field(default=(), compare=False)
+    contents: tuple[object, ...] = ()
+
+
+@cache  # most tests draw the same images, and differ only in the scores
+def _measure(outputs: _Outputs, base: _Outputs) -> tuple[dict[str, float], dict[str, float]]:
+    """Return the diversity of each prompt, and the statistics."""
+    diversity = {prompt: compute_diversity(group) for prompt, group in group_by_prompt(outputs.samples).items()}
+    signatures = [compute_signature(sample) for sample in outputs.samples]
+    base_signatures = [compute_signature(sample) for sample in base.samples]
+    return diversity, compute_statistics(outputs.samples, signatures, base_signatures)
+
+
 class SimulatedRun:
     """Builds the reports of a run from the outputs and scores of each model, starting with the base model's."""
 
@@ -40,7 +58,7 @@ class SimulatedRun:
         self.prompts = [Prompt(text=str(index // seeds)) for index in range(self.size)]
         self.rng = np.random.default_rng(0)
         self.reports: list[RoundReport] = []
-        self.base_signatures: list[Any] = []
+        self.base_outputs = _Outputs()
 
     def draw_images(self, contrast: float = 1.0) -> list[torch.Tensor]:
         return list(torch.tensor(128 + contrast * self.rng.uniform(-100, 100, (self.size, 3, 4, 4))).to(torch.uint8))
@@ -75,14 +93,16 @@ class SimulatedRun:
             name: torch.tensor(self.draw_scores(value) if np.isscalar(value) else value)
             for name, value in scores.items()
         }
-        signatures = [compute_signature(sample) for sample in samples]
+        contents = [(sample.prompt.id, sample.text, np.asarray(sample.image).dumps()) for sample in samples]
+        current = _Outputs(samples, (entropy, *contents))
+        diversity, statistics = _measure(current, self.base_outputs)
         evaluation = summarize_evaluation(
             samples,
             values,
             guidance_scale=1.0,
-            diversity={prompt: compute_diversity(group) for prompt, group in group_by_prompt(samples).items()},
+            diversity=dict(diversity),
             weights=self.weights,
-            statistics=compute_statistics(samples, signatures, self.base_signatures),
+            statistics=dict(statistics),
             judges=[name for name in scores if name not in self.weights],
             base=self.reports[0].evaluations[0] if self.reports else None,
         )
@@ -90,7 +110,8 @@ class SimulatedRun:
             evaluation = replace(
                 evaluation, metrics={HELD_OUT_PAIRS: self._get_accuracy(*right_pairs), **evaluation.metrics}
             )
-        self.base_signatures = self.base_signatures or signatures
+        if not self.reports:
+            self.base_outputs = current
         counts = {"requested": 0, "scored": 0, "failed": 0, "skipped": 0, "selected": 0}
         report = RoundReport(round=len(self.reports), rewards={}, training={}, evaluations=(evaluation,), **counts)
         self.reports.append(report)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any
 
 import numpy as np
@@ -21,7 +21,7 @@ from raftdiff.core.types import (
     RoundReport,
     Sample,
 )
-from raftdiff.functional.diversity import compute_diversity, compute_signature, group_by_prompt
+from raftdiff.functional.diversity import Signature, compute_diversity, compute_signature, group_by_prompt
 from raftdiff.functional.evaluation import HELD_OUT_PAIRS, compute_statistics, summarize_evaluation
 from raftdiff.functional.history import History
 from raftdiff.functional.preferences import pairwise_accuracy
@@ -36,12 +36,17 @@ class _Outputs:
     contents: tuple[object, ...] = ()
 
 
+@lru_cache(maxsize=2)  # the base model's and the latest: signatures are much larger than these images
+def _compute_signatures(outputs: _Outputs) -> list[Signature]:
+    return [compute_signature(sample) for sample in outputs.samples]
+
+
 @cache  # most tests draw the same images, and differ only in the scores
 def _measure(outputs: _Outputs, base: _Outputs) -> tuple[dict[str, float], dict[str, float]]:
     """Return the diversity of each prompt, and the statistics."""
     diversity = {prompt: compute_diversity(group) for prompt, group in group_by_prompt(outputs.samples).items()}
-    signatures = [compute_signature(sample) for sample in outputs.samples]
-    base_signatures = [compute_signature(sample) for sample in base.samples]
+    base_signatures = _compute_signatures(base)
+    signatures = _compute_signatures(outputs)
     return diversity, compute_statistics(outputs.samples, signatures, base_signatures)
 
 

@@ -111,11 +111,7 @@ def list_shard(file: Path, shard: int) -> list[Sample]:
     Returns:
         The samples. Their images, latents and trajectory states are on the meta device; see `read_tensors`.
     """
-    with pa.memory_map(str(file)) as source:
-        columns = pa.ipc.open_file(source).schema.names
-        column_indices = [index for index, name in enumerate(columns) if name in INDEX_SCHEMA.names]
-        options = pa.ipc.IpcReadOptions(included_fields=column_indices)
-        rows = pa.ipc.open_file(source, options=options).get_batch(0).to_pylist()
+    rows = _map_shard(file).drop_columns(TENSOR_SCHEMA.names).to_pylist()
     prompts: dict[tuple[str, ...], Prompt] = {}  # samples of one prompt share the object, to save memory
     samples = []
     for index, row in enumerate(rows):
@@ -165,6 +161,13 @@ def read_examples(examples: Sequence[Example]) -> list[Example]:
     return loaded
 
 
+def _map_shard(file: Path) -> pa.RecordBatch:
+    """Map a shard into memory until the result is freed. Values are read from disk when they are accessed."""
+    with pa.memory_map(str(file)) as source:
+        # Given the file and not its buffer, Arrow waits for an I/O thread, which is slow when all cores are busy.
+        return pa.ipc.open_file(source.read_buffer()).get_batch(0)
+
+
 def _read_sample(sample: Sample, open_shards: dict[Path, pa.RecordBatch], images: bool) -> Sample:
     image = sample.image
     latents = sample.latents
@@ -187,7 +190,7 @@ def _read_tensor(
     assert location is not None
     try:
         if location.file not in open_shards:
-            open_shards[location.file] = pa.ipc.open_file(pa.memory_map(str(location.file))).get_batch(0)
+            open_shards[location.file] = _map_shard(location.file)
         column = open_shards[location.file].column(name)
         if name == "image":
             return from_png(column.field("bytes")[location.row].as_py(), shape)

@@ -455,7 +455,8 @@ def read_shards(folder: Path, pattern: str) -> Iterator[tuple[str, pa.Table]]:
 def _read_table(path: Path) -> pa.Table | None:
     """Read a table that `write_table` wrote. Returns None, with a warning, if it is corrupt or missing."""
     try:
-        return pq.ParquetFile(pa.BufferReader(read_verified(path))).read()  # `pq.read_table` would import pandas
+        # `pq.read_table` would import pandas. Waiting for threads takes longer than decoding these small tables.
+        return pq.ParquetFile(pa.BufferReader(read_verified(path)), pre_buffer=False).read(use_threads=False)
     except OSError as error:
         logger.warning("%s is ignored: %s", path, error.strerror)
         return None

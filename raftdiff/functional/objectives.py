@@ -111,10 +111,12 @@ def scalarize_applicable(
     for index, name in enumerate(objectives):
         if name in inapplicable:
             applies_RN[index] = ~inapplicable[name]
+    is_scored_N = applies_RN.any(0) & ~(applies_RN & z_RN.isnan()).any(0)
+    objectives_by_sample = z_RN.T[applies_RN.T].split(applies_RN.sum(0).tolist())
     # One sample at a time: vectorized kernels can round equal scores differently, which would break ties.
     rewards = []
-    for z_R, applies_R in zip(z_RN.T, applies_RN.T, strict=True):
-        rewards.append(float(scalarize(z_R[applies_R], method)) if applies_R.any() else math.nan)
+    for z_R, is_scored in zip(objectives_by_sample, is_scored_N.tolist(), strict=True):
+        rewards.append(float(SCALARIZERS[method](z_R)) if is_scored else math.nan)
     return torch.tensor(rewards, dtype=torch.float64)
 
 

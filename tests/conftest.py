@@ -34,6 +34,13 @@ def pytest_unconfigure() -> None:
     gc.unfreeze()  # some report what is left at the end
 
 
+@pytest.fixture(scope="module", autouse=True)
+def freeze_surviving_objects() -> None:
+    """Keep garbage collections short. What outlives a file of tests, such as a lazily imported library, stays."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(scope="session", autouse=True)
 def temporary_plan_cache(tmp_path_factory) -> Iterator[None]:
     """Keep plans out of the user's cache. Setting XDG_CACHE_HOME would also hide the downloaded models."""

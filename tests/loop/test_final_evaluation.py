@@ -98,9 +98,13 @@ def test_sdxl_preset_evaluates_432_to_912_images():
     assert plan.further_looks.images == 480
 
 
+@pytest.fixture(scope="module")
+def whole_run(tmp_path_factory):
+    return run_rounds(make_run(configure(tmp_path_factory.mktemp("whole"), other_prompts=OTHER_PROMPTS), noise))
+
+
 @pytest.mark.parametrize("num_stages", [1, 2, 5, 7, 9])
-def test_run_that_dies_in_the_final_evaluation_resumes(tmp_path, num_stages):
-    whole = run_rounds(make_run(configure(tmp_path / "whole", other_prompts=OTHER_PROMPTS), noise))
+def test_run_that_dies_in_the_final_evaluation_resumes(tmp_path, whole_run, num_stages):
     stages = []
 
     def die(round: int, stage: str) -> None:
@@ -113,7 +117,7 @@ def test_run_that_dies_in_the_final_evaluation_resumes(tmp_path, num_stages):
     config = configure(tmp_path, other_prompts=OTHER_PROMPTS)
     with pytest.raises(SystemExit):
         run_rounds(make_run(config, noise, display=display))
-    assert run_rounds(make_run(config, noise), resume=True).final == whole.final
+    assert run_rounds(make_run(config, noise), resume=True).final == whole_run.final
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")

@@ -99,7 +99,7 @@ DRY_RUN_OPTIONS := --jobs 1
 endif
 
 # The folders that the training path is tested in, and those that guard the project's own rules.
-CHECKED := algorithms assembly config core functional loop project
+CHECKED := algorithms assembly config core functional loop project training verdict
 
 check: $(TEST) $(LINT) lint ## Run what to run before each commit: the linters, and the unit tests of the training path.
 	@$(PYTEST) $(IN_PARALLEL) $(addprefix tests/,$(CHECKED))
@@ -197,7 +197,7 @@ lint: $(LINT) ## Check style, types and spelling.
 	@$(BIN)/codespell
 
 docs-check: $(TEST) ## Check the documentation's links, code blocks, commands and settings.
-	@$(BIN)/python docs/check_docs.py
+	@$(BIN)/python -m tools.docs.check_docs
 
 # Not with --quiet, which also keeps the strict mode of mkdocs from failing on warnings.
 docs: $(DOCS) ## Build the documentation site in site/, with the outputs of its notebooks.

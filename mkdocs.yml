@@ -2,8 +2,6 @@ site_name: raftdiff
 site_description: Align text-to-image and language models with rewards.
 docs_dir: docs
 exclude_docs: |
-  *.py
-  __pycache__/
   /notebooks/runs/
   /notebooks/votes/
 strict: true
@@ -36,7 +34,7 @@ plugins:
             show_signature_annotations: true
             show_source: false
 
-hooks: [docs/notebook_links.py]
+hooks: [tools/docs/notebook_links.py]
 extra_css: [assets/site.css]
 extra:
   polyfills: [assets/iframe-worker.js]

@@ -17,11 +17,11 @@ from diffusers import UNet2DConditionModel
 
 from raftdiff.assembly.build import build
 from raftdiff.config.schema import RunConfig
-from raftdiff.loop.checkpointing import save_checkpoint
-from raftdiff.loop.evaluation import evaluate_base
-from raftdiff.loop.publishing import publish_base
+from raftdiff.loop.evaluation.evaluation import evaluate_base
+from raftdiff.loop.folder.checkpointing import save_checkpoint
+from raftdiff.loop.folder.publishing import publish_base
 from raftdiff.loop.run import Session
-from raftdiff.pipelines.diffusion.loading import load_pipeline
+from raftdiff.pipelines.diffusion.loading.pipeline import load_pipeline
 from raftdiff.runtime.interrupts import StopRequest
 from raftdiff.runtime.memory import release_memory
 from raftdiff.runtime.programs import configure_logging

@@ -18,9 +18,9 @@ import torch
 
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Evaluation, PairedEvaluation, Prompt, RoundReport, Sample
-from raftdiff.functional.evaluation import summarize_evaluation
-from raftdiff.functional.sequential_test import choose_next_look, list_looks, needs_fresh_seeds
-from raftdiff.functional.verdict import collect_evidence, compute_run_verdict
+from raftdiff.verdict.evaluation import summarize_evaluation
+from raftdiff.verdict.sequential import choose_next_look, list_looks, needs_fresh_seeds
+from raftdiff.verdict.verdict import collect_evidence, compute_run_verdict
 
 from .common import HelpFormatter, print_table
 

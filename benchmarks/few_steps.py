@@ -24,7 +24,7 @@ from raftdiff.assembly.build import build
 from raftdiff.config.comparison import merge_settings
 from raftdiff.core.types import Evaluation
 from raftdiff.data.prompts import load_prompts
-from raftdiff.loop.evaluation import evaluate_base
+from raftdiff.loop.evaluation.evaluation import evaluate_base
 from raftdiff.loop.run import Session
 from raftdiff.reporting.outcomes import RunOutcome, group_by_method
 from raftdiff.runtime.interrupts import handle_stop_signals

@@ -14,12 +14,12 @@ from raftdiff.assembly.build import build_sampler, load_model
 from raftdiff.config.loading import load_preset, parse_config
 from raftdiff.data.prompts import load_prompts
 from raftdiff.data.triggers import remove_triggers
-from raftdiff.functional.evaluation import CHANGE_WITHOUT_TRIGGER, PREDICTION_NORM
 from raftdiff.reporting.result import Result
 from raftdiff.reward_models.outputs import to_array
 from raftdiff.shapes import get_weights_path
 from raftdiff.shapes.captions import parse_caption
 from raftdiff.shapes.scenes import random_scene, render
+from raftdiff.verdict.evaluation import CHANGE_WITHOUT_TRIGGER, PREDICTION_NORM
 
 from . import subject
 from .common import TOY_REWARDS, format_interval

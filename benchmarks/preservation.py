@@ -11,7 +11,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from raftdiff.config.overrides import override_config
-from raftdiff.functional.evaluation import CHANGE_WITHOUT_TRIGGER
+from raftdiff.verdict.evaluation import CHANGE_WITHOUT_TRIGGER
 
 from . import recipe
 from .common import parse_args, print_table

@@ -26,7 +26,7 @@ from transformers import PrinterCallback, TrainerCallback, TrainerControl, Train
 from raftdiff import CompareConfig, RunConfig, Sample, SampleReward, build, compare_methods, create_display
 from raftdiff.config.comparison import MAX_ROUNDS
 from raftdiff.config.overrides import override_config
-from raftdiff.loop.evaluation import evaluate_policy
+from raftdiff.loop.evaluation.evaluation import evaluate_policy
 from raftdiff.reporting.comparison import MethodResult, write_results
 from raftdiff.reporting.outcomes import group_by_method
 

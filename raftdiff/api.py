@@ -22,8 +22,8 @@ from raftdiff.core.errors import ConfigError, short_repr
 from raftdiff.core.registry import model_path
 from raftdiff.core.reward import Reward
 from raftdiff.data.prompts import PromptSource, serialize_source
-from raftdiff.loop.new_run_advice import check_run_format
-from raftdiff.loop.resume import discard_run
+from raftdiff.loop.folder.new_run_advice import check_run_format
+from raftdiff.loop.folder.resume import discard_run
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.planning.memory import fit_memory
 from raftdiff.reporting.display import create_display
@@ -198,7 +198,7 @@ def _check_is_pipeline(pipeline: object) -> None:
 
 def _inspect_named_model(settings: Mapping[str, object]) -> tuple[str, list[str]]:
     """Return the modality of a model and the image arguments of its pipeline, without loading its weights."""
-    from raftdiff.pipelines.diffusion.loading import read_transformers_config
+    from raftdiff.pipelines.diffusion.loading.pipeline import read_transformers_config
 
     model = validate_settings(ModelConfig, settings, where="align(): model")
     if "modality" in settings:

@@ -20,7 +20,7 @@ from raftdiff.core.types import Prompt
 from raftdiff.functional.intervals import MIN_COUNT
 from raftdiff.functional.preferences import choose_held_out_prompts
 
-from .blind_test import Tally, tally_votes
+from .blind_votes import Tally, tally_votes
 from .leaderboard import compute_information_gain
 from .votes import MAX_OPEN_PAIRS, Pair, PairSide, Vote, VoteStore
 

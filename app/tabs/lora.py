@@ -11,14 +11,14 @@ from raftdiff.app.security import DOWNLOAD
 from raftdiff.app.training.templates import get_goal
 from raftdiff.app.workspace import Workspace
 from raftdiff.core.errors import ConfigError
-from raftdiff.loop.new_run_advice import check_run_format
+from raftdiff.loop.folder.new_run_advice import check_run_format
 from raftdiff.reporting.charts import draw_charts
 from raftdiff.reporting.display import Stage
 from raftdiff.reporting.formatting import format_estimate
 from raftdiff.reporting.images import view_pair
 from raftdiff.reporting.report import sum_stage_costs
 from raftdiff.reward_models.preferences.votes import describe_vote_model
-from raftdiff.storage.blind_test import read_blind_test
+from raftdiff.storage.blind_votes import read_blind_test
 
 from . import pages
 from .widgets import (

@@ -36,7 +36,7 @@ from raftdiff.config.loading import dump_config
 from raftdiff.config.schema import RunConfig, check_folder_name
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.layout import RunPaths
-from raftdiff.loop.new_run_advice import check_run_format
+from raftdiff.loop.folder.new_run_advice import check_run_format
 from raftdiff.reporting.display import STAGE_FILE_ENV, Stage
 from raftdiff.runtime.interrupts import STOP_FILE_ENV
 from raftdiff.storage.files import write_file

@@ -20,7 +20,7 @@ from raftdiff.data.prompts import serialize_source
 from raftdiff.functional.intervals import MIN_COUNT
 from raftdiff.reward_models.preferences.votes import MIN_VOTES
 from raftdiff.storage.files import read_meta
-from raftdiff.workflows.blind_test import record_blind_test
+from raftdiff.workflows.blind_votes import record_blind_test
 from raftdiff.workflows.runs import resolve_run_config
 
 from .queue import TrainingQueue

@@ -19,8 +19,8 @@ from raftdiff.runtime import _compat
 
 from .attention import set_attention
 from .introspection import get_size_multiple
+from .loading.scheduler import configure_scheduler
 from .memory_savers import configure_memory
-from .scheduler_loading import configure_scheduler
 
 logger = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ from raftdiff.config.open_settings import reopen_settings
 from raftdiff.config.paths import differs_only_in_paths, list_working_directories, make_paths_absolute
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.loop.initial_lora import restore_initial_lora
+from raftdiff.loop.folder.initial_lora import restore_initial_lora
 
 from .resolve import resolve
 

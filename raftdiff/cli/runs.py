@@ -20,9 +20,8 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.core.registry import model_path
-from raftdiff.functional.verdict import compute_run_verdict
-from raftdiff.loop.new_run_advice import check_run_format
-from raftdiff.loop.resume import check_unused
+from raftdiff.loop.folder.new_run_advice import check_run_format
+from raftdiff.loop.folder.resume import check_unused
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.planning.memory import fit_memory
 from raftdiff.reporting.display import TerminalDisplay
@@ -35,6 +34,7 @@ from raftdiff.runtime.programs import get_rank
 from raftdiff.runtime.terminal import Console
 from raftdiff.storage.object_store import download_path
 from raftdiff.storage.remote_copy import fetch_run
+from raftdiff.verdict.verdict import compute_run_verdict
 from raftdiff.workflows.compare import compare_methods
 from raftdiff.workflows.evaluate import evaluate_lora
 from raftdiff.workflows.runs import resolve_run_folder

@@ -34,13 +34,13 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.prompts import is_registered_source
 from raftdiff.functional.best_of_n import check_num_candidates
-from raftdiff.functional.validity import NON_FINITE_REASONS, check_finite
 from raftdiff.pipelines.lora.apply import attach_lora
 from raftdiff.reporting.images import make_frame_strip, make_image_grid, read_input_images
 from raftdiff.reward_models.requirements import check_each_prompt_has_reward, describe_coverage
 from raftdiff.runtime.memory import list_modules
 from raftdiff.runtime.terminal import Console
 from raftdiff.storage.files import wrap_os_errors, write_file
+from raftdiff.verdict.validity import NON_FINITE_REASONS, check_finite
 from raftdiff.workflows.runs import resolve_run_folder
 from raftdiff.workflows.saved_run import SavedRun, open_run
 

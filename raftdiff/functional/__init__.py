@@ -1,1 +1,1 @@
-"""Pure functions: losses, sample selection, reward combination, statistics and evaluation."""
+"""Pure functions: losses, sample selection, reward combination and statistics."""

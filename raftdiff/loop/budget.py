@@ -4,19 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from fractions import Fraction
-from typing import NamedTuple
 
-from raftdiff.config.schema import RunConfig, TrainingConfig
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import RoundReport
-from raftdiff.functional.sequential_test import list_other_looks
+from raftdiff.verdict.sequential import list_other_looks
 
 NUM_NOISE_DRAWS = 8  # of noise and timesteps for each held-out image, the same for every model
-NUM_PROBE_SAMPLES = {"image": 4, "text": 16}  # on which the drift is measured
-# Fewer and larger steps reach the same drift, but gain less (benchmarks/log.md, "16 steps in a round").
-MIN_ROUND_STEPS = 16
-MIN_STEPS_ON_IMAGE_PAIRS = 4  # their rounds are small, and each batch should still fill several GPUs
 SAMPLES_PER_BLOCK = 256  # see `count_block_rounds`
 MIN_EMPTY_ROUNDS = 2  # in a row that select nothing, before the run stops
 HELD_OUT_LOSS = "held_out_loss"  # among the training metrics of a round, if supervised training holds out examples
@@ -72,48 +66,6 @@ def get_stop_reason(config: RunConfig, reports: Sequence[RoundReport], spent: in
     if spent >= (config.budget or math.inf):
         return f"the budget of {config.budget} passes is used up ({spent} passes)"
     return None
-
-
-class RoundSize(NamedTuple):
-    """The training of one round."""
-
-    num_steps: int
-    num_rows: int
-    """In all batches together."""
-    batch_size: int | Fraction
-    """The last batch may be smaller. With a fraction, the sizes of the batches differ by one."""
-
-
-def get_min_steps(algorithm: Algorithm, modality: str) -> int:
-    """Return the number of optimizer steps that a round should at least have."""
-    trains_on_image_pairs = modality == "image" and (algorithm.baseline or algorithm.pairs)
-    return MIN_STEPS_ON_IMAGE_PAIRS if trains_on_image_pairs else MIN_ROUND_STEPS
-
-
-def compute_round_size(config: TrainingConfig, num_examples: int, min_steps: int) -> RoundSize:
-    """Divide the examples of a round into optimizer steps.
-
-    A round ends after `config.steps` or `config.epochs`, whichever comes first, or after one epoch if neither is set.
-
-    Args:
-        config: the training settings.
-        num_examples: the number of examples in the round.
-        min_steps: the result of `get_min_steps`. Unless the settings fix the batches, they shrink to reach it.
-
-    Returns:
-        The size of the round. It has no steps and no rows without examples.
-    """
-    batch_size: int | Fraction = config.max_batch_size
-    if not num_examples:
-        return RoundSize(0, 0, batch_size)
-    num_rows = (config.epochs or 1) * num_examples
-    if config.steps:
-        max_rows = config.steps * config.max_batch_size
-        num_rows = min(num_rows, max_rows) if config.epochs else max_rows
-    elif config.batch_size is None:
-        num_steps = max(math.ceil(num_rows / batch_size), min(num_rows, min_steps))
-        batch_size = Fraction(num_rows, num_steps)
-    return RoundSize(math.ceil(num_rows / batch_size), num_rows, batch_size)
 
 
 def count_other_samples(config: RunConfig, num_prompts: int, look: int = 0) -> int:

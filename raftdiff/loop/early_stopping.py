@@ -13,19 +13,19 @@ from typing import Literal, NamedTuple
 
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Phase, RoundReport
-from raftdiff.functional.evaluation import HELD_OUT_PAIRS
-from raftdiff.functional.faults import choose_rollback_round, find_fault, find_large_loss
-from raftdiff.functional.history import History, list_ancestors
 from raftdiff.functional.objectives import compute_scale
-from raftdiff.functional.sequential_test import count_observations
-from raftdiff.functional.verdict import advise_on_trade
 from raftdiff.runtime.cost_tracker import count_training_passes
 from raftdiff.storage.checkpoints import CheckpointManager
+from raftdiff.training.step_size import SETBACK_FACTOR
+from raftdiff.verdict.evaluation import HELD_OUT_PAIRS
+from raftdiff.verdict.faults import choose_rollback_round, find_fault, find_large_loss
+from raftdiff.verdict.history import History, list_ancestors
+from raftdiff.verdict.sequential import count_observations
+from raftdiff.verdict.verdict import advise_on_trade
 
 from .budget import count_block_rounds, get_stop_reason
-from .checkpointing import restore_trainer
+from .folder.checkpointing import restore_trainer
 from .run import Run, Session
-from .step_size import SETBACK_FACTOR
 
 MAX_SETBACKS = 2  # times that a run goes back, before it stops
 MIN_COUNT_TO_ACT = 12  # evaluation prompts; fewer are too little evidence to give up training for

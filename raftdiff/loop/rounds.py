@@ -9,11 +9,13 @@ from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.torch_state import default_torch_state
 from raftdiff.storage.metrics import read_metrics
 
-from . import early_stopping, evaluation, publishing, sampling, scoring, selection, time_limit, train_stage
-from .final_evaluation import complete_last_report
-from .new_run_advice import check_run_format, explain_new_run
+from . import early_stopping, sampling, scoring, selection, time_limit, train_stage
+from .evaluation import evaluation
+from .evaluation.final_evaluation import complete_last_report
+from .folder import publishing
+from .folder.new_run_advice import check_run_format, explain_new_run
+from .folder.resume import back_up_run, explain_how_to_resume, start_or_resume
 from .prompt_encoding import encode_prompts_ahead
-from .resume import back_up_run, explain_how_to_resume, start_or_resume
 from .run import Run, Session, open_session
 
 

@@ -34,8 +34,7 @@ from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
-
-from .trainer import Trainer
+from raftdiff.training.trainer import Trainer
 
 logger = logging.getLogger(__name__)
 

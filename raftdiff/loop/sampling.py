@@ -26,7 +26,6 @@ from raftdiff.core.types import Phase, Prompt, RoundReport, Sample
 from raftdiff.data.prompts import load_prompts, save_prompts
 from raftdiff.data.triggers import remove_triggers
 from raftdiff.functional.seeds import choose_image_sizes, choose_round_prompts, derive_sample_seed, take_evenly
-from raftdiff.functional.validity import check_finite
 from raftdiff.runtime.batches import group_indices
 from raftdiff.runtime.distributed import all_gather, parallel_map, rank_slice
 from raftdiff.runtime.interrupts import StopRequest
@@ -34,6 +33,7 @@ from raftdiff.runtime.memory import release_memory
 from raftdiff.runtime.sharding import count_padding_passes
 from raftdiff.storage.checkpoints import RESTORE_HINT
 from raftdiff.storage.samples import SampleStore
+from raftdiff.verdict.validity import check_finite
 
 from .remote_scoring import score_in_background
 from .run import Run, Session

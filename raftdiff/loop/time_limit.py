@@ -11,13 +11,13 @@ import time
 from collections.abc import Sequence
 
 from raftdiff.core.types import Phase, Prompt, RoundReport
-from raftdiff.functional.evaluation import count_samples
-from raftdiff.functional.sequential_test import needs_fresh_seeds
 from raftdiff.runtime.distributed import broadcast
+from raftdiff.verdict.evaluation import count_samples
+from raftdiff.verdict.sequential import needs_fresh_seeds
 
 from .budget import count_full_size_ratio, count_look_samples, count_other_samples
-from .checkpointing import save_checkpoint
 from .early_stopping import Decision
+from .folder.checkpointing import save_checkpoint
 from .run import Run, Session
 from .sampling import find_stored_ids, make_round_jobs
 

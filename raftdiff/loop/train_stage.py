@@ -12,15 +12,15 @@ from raftdiff.core.types import Example, Group, Phase, RoundReport
 from raftdiff.functional.objectives import compute_base_moments
 from raftdiff.reward_models.scoring import compute_differentiable_reward
 from raftdiff.runtime.distributed import any_process
+from raftdiff.training.agreement import choose_pairs, measure_agreement
+from raftdiff.training.drift import NUM_PROBE_SAMPLES, DriftProbe, ImageDriftProbe, TextDriftProbe
+from raftdiff.training.trainer import NUM_NOISE_BANDS
 
 from . import sampling, time_limit
-from .agreement import choose_pairs, measure_agreement
-from .budget import HELD_OUT_LOSS, NUM_PROBE_SAMPLES, count_rounds_per_checkpoint
-from .checkpointing import save_checkpoint
-from .drift import DriftProbe, ImageDriftProbe, TextDriftProbe
-from .held_out_loss import compute_held_out_loss
+from .budget import HELD_OUT_LOSS, count_rounds_per_checkpoint
+from .evaluation.held_out_loss import compute_held_out_loss
+from .folder.checkpointing import save_checkpoint
 from .run import LoggingDisplay, Session
-from .trainer import NUM_NOISE_BANDS
 
 
 def train_round(

@@ -20,7 +20,6 @@ from raftdiff.core.errors import ConfigError, RaftdiffError, ScoringError, Train
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Example, Group, Moments, RoundReport, Sample, ScoredSample
 from raftdiff.functional.seeds import choose_round_prompts
-from raftdiff.functional.validity import check_finite
 from raftdiff.reward_models.scoring import compute_differentiable_reward, score_in_batches
 from raftdiff.runtime.batches import is_out_of_memory
 from raftdiff.runtime.checks import Check, report_check
@@ -29,11 +28,12 @@ from raftdiff.runtime.distributed import (
     detect_lost_peers,
 )
 from raftdiff.runtime.isolation import copy_with_state, fork_global_rngs
+from raftdiff.training.trainer import Trainer
+from raftdiff.verdict.validity import check_finite
 
 from .run import Run
 from .sampling import make_held_out_jobs, make_round_jobs, sample_rollouts
 from .selection import group_jobs
-from .trainer import Trainer
 
 MAX_ATTEMPTS = 8  # to generate a sample that is valid and can be scored
 MAX_FALSE_ALARM_RATE = 0.01  # that a reward which fails on the fraction `max_failed` of samples fails in all attempts

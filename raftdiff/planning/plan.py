@@ -20,21 +20,20 @@ from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.references import MAX_SAMPLES_WITHOUT_TRIGGER, NUM_BASELINE_SAMPLES
 from raftdiff.core.types import Completion, Group, Phase, Prompt, RoundReport, Sample, ScoredSample, Trajectory
 from raftdiff.functional.selection import compute_mix_counts
-from raftdiff.functional.sequential_test import list_looks, needs_fresh_seeds
-from raftdiff.loop.agreement import choose_pairs
 from raftdiff.loop.budget import (
-    NUM_PROBE_SAMPLES,
-    compute_round_size,
     count_full_size_ratio,
     count_look_samples,
     count_other_samples,
     count_rounds_per_checkpoint,
     ends_block,
-    get_min_steps,
     get_stop_reason,
 )
-from raftdiff.loop.step_size import list_measured_steps, rescales_rounds
 from raftdiff.storage.checkpoints import CheckpointManager
+from raftdiff.training.agreement import choose_pairs
+from raftdiff.training.drift import NUM_PROBE_SAMPLES
+from raftdiff.training.round_size import compute_round_size, get_min_steps
+from raftdiff.training.step_size import list_measured_steps, rescales_rounds
+from raftdiff.verdict.sequential import list_looks, needs_fresh_seeds
 
 EVALUATION_STAGES = ("evaluate", "final", "full size")
 DISK_BYTES_PER_S = 500e6  # assumed: a SATA SSD

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from raftdiff.functional.evaluation import KL
 from raftdiff.storage.files import write_file
+from raftdiff.verdict.evaluation import KL
 
 from .charts import Chart, Curve, draw_chart
 from .comparison import format_interval_note

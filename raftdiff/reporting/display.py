@@ -24,9 +24,9 @@ from rich.progress import (
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import StorageError, escape_control_characters
 from raftdiff.core.types import Evaluation, RoundReport
-from raftdiff.functional.evaluation import HELD_OUT_PAIRS, count_samples
 from raftdiff.runtime.terminal import Console, to_literal_text
 from raftdiff.storage.files import write_file
+from raftdiff.verdict.evaluation import HELD_OUT_PAIRS, count_samples
 
 from .formatting import format_duration, format_interval
 from .tables import count_rounds_per_row

@@ -12,10 +12,10 @@ from statistics import fmean
 from raftdiff.config.comparison import CompareConfig
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Evaluation, RoundReport, Sample, StageCost
-from raftdiff.functional.diversity import sample_distance
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.sample_shards import read_tensors
 from raftdiff.storage.samples import open_evaluation_store
+from raftdiff.verdict.diversity import sample_distance
 
 from .comparison import MethodResult
 from .tables import get_metric_roles

@@ -12,11 +12,11 @@ from raftdiff.core.errors import DataError, mask_passwords
 from raftdiff.core.references import ReferenceMatch
 from raftdiff.core.types import Group, Json, RoundReport, Sample, ScoredSample, StageCost
 from raftdiff.data.images import decode_image
-from raftdiff.functional.history import History, Trend
 from raftdiff.functional.objectives import compare_objectives
 from raftdiff.runtime.endpoint import strip_credentials
 from raftdiff.storage.files import folder_size, write_file
 from raftdiff.storage.reference_matches import THUMBNAIL_SIDE, MatchStore
+from raftdiff.verdict.history import History, Trend
 
 from .charts import draw_charts
 from .images import SampleView, embed_image, make_thumbnail, pair_samples, view_pair, view_sample

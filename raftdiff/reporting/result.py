@@ -16,13 +16,13 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError, MissingExtraError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Evaluation, FinalPart, PairedEvaluation, RoundReport, Sample
-from raftdiff.functional.history import History
-from raftdiff.functional.verdict import Verdict, collect_evidence, compute_run_verdict, describe_other_prompts
 from raftdiff.runtime.checks import Check
-from raftdiff.storage.blind_test import read_blind_test
+from raftdiff.storage.blind_votes import read_blind_test
 from raftdiff.storage.metrics import find_comfyui_lora, flatten_metrics
 from raftdiff.storage.reference_matches import MatchStore
 from raftdiff.storage.samples import open_evaluation_store
+from raftdiff.verdict.history import History
+from raftdiff.verdict.verdict import Verdict, collect_evidence, compute_run_verdict, describe_other_prompts
 
 from .charts import build_held_out_curves, draw_chart
 from .formatting import format_interval

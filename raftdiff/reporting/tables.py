@@ -9,8 +9,8 @@ from itertools import groupby
 from typing import Literal
 
 from raftdiff.core.types import Evaluation, Interval, Modality
-from raftdiff.functional.evaluation import HELD_OUT_PAIRS, TRUNCATED
 from raftdiff.runtime.terminal import Table, to_literal_text
+from raftdiff.verdict.evaluation import HELD_OUT_PAIRS, TRUNCATED
 
 from .formatting import MISSING_VALUE, choose_decimals, format_interval, format_number
 

@@ -18,7 +18,7 @@ from raftdiff.config.paths import expand_path
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError, ResumeError
 from raftdiff.core.reward import Reward
-from raftdiff.loop.fingerprints import check_same_evaluation
+from raftdiff.loop.folder.fingerprints import check_same_evaluation
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.reporting.comparison import write_results

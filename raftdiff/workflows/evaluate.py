@@ -16,21 +16,21 @@ from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Evaluation
 from raftdiff.data.prompts import serialize_source
-from raftdiff.functional.history import History
-from raftdiff.functional.verdict import Verdict, judge_model
-from raftdiff.loop.checkpointing import load_export_adapter
-from raftdiff.loop.final_evaluation import repeat_final_evaluation
-from raftdiff.loop.fingerprints import check_same_examples, check_same_initial_lora
-from raftdiff.loop.initial_lora import restore_initial_lora
-from raftdiff.loop.references import restore_baseline
+from raftdiff.loop.evaluation.final_evaluation import repeat_final_evaluation
+from raftdiff.loop.evaluation.references import restore_baseline
+from raftdiff.loop.folder.checkpointing import load_export_adapter
+from raftdiff.loop.folder.fingerprints import check_same_examples, check_same_initial_lora
+from raftdiff.loop.folder.initial_lora import restore_initial_lora
 from raftdiff.loop.run import Run
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.sharding import is_sharded
 from raftdiff.runtime.torch_state import default_torch_state
-from raftdiff.storage.blind_test import read_blind_test
+from raftdiff.storage.blind_votes import read_blind_test
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.files import verify_manifest
 from raftdiff.storage.metrics import is_finished, read_finished_reports
+from raftdiff.verdict.history import History
+from raftdiff.verdict.verdict import Verdict, judge_model
 
 from .progress import DisplayFactory, create_logging_display
 from .runs import RunLike

@@ -143,7 +143,7 @@ def convert_for_comfyui(run: RunLike, output: Path, *, round: int | None = None)
     """
     from diffusers.loaders.lora_base import LORA_ADAPTER_METADATA_KEY
 
-    from raftdiff.pipelines.diffusion.loading import build_meta_pipeline
+    from raftdiff.pipelines.diffusion.loading.pipeline import build_meta_pipeline
     from raftdiff.pipelines.lora.kohya import COMFYUI_DTYPE, save_kohya
     from raftdiff.pipelines.lora.read import read_lora
 
@@ -344,7 +344,7 @@ def _load_for_merging(saved: SavedRun, dtype: Dtype, *, verify: bool = True) -> 
     """Return the base model on the CPU in `dtype`, with the scheduler of the run."""
     from raftdiff.pipelines.diffusion.configuration import configure_pipeline
     from raftdiff.pipelines.diffusion.label_pipelines import add_prompt_interface
-    from raftdiff.pipelines.diffusion.scheduler_loading import configure_scheduler
+    from raftdiff.pipelines.diffusion.loading.scheduler import configure_scheduler
     from raftdiff.pipelines.state import restore_pipeline
 
     update = {"dtype": dtype, "quantization": None, "attention": "sdpa", "offload": "none"}
@@ -372,7 +372,7 @@ def _save_diffusion_pipeline(pipeline: Any, folder: Path, destination: Path) -> 
     from diffusers import ModularPipeline
     from transformers import CLIPTextModel
 
-    from raftdiff.pipelines.diffusion.modular_loading import complete_saved_index
+    from raftdiff.pipelines.diffusion.loading.modular import complete_saved_index
 
     pipeline.save_pretrained(str(folder), max_shard_size=MAX_SHARD_SIZE)
     if isinstance(pipeline, ModularPipeline):

@@ -30,7 +30,6 @@ from raftdiff.config.schema import check_folder_name
 from raftdiff.core.errors import ConfigError, DataError, ScoringError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Json, Sample
-from raftdiff.functional.diversity import group_by_prompt
 from raftdiff.functional.preferences import Preference
 from raftdiff.functional.seeds import derive_sample_seed
 from raftdiff.principles import Principle, load_principles
@@ -42,6 +41,7 @@ from raftdiff.storage.files import check_writable, read_file, write_file
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.sample_shards import read_tensors
 from raftdiff.storage.samples import SampleStore, read_shards, write_table
+from raftdiff.verdict.diversity import group_by_prompt
 
 from .progress import ProgressCallback
 from .runs import RunLike, resolve_run_folder

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from raftdiff.loop.report import write_run_report
+from raftdiff.loop.folder.report import write_run_report
 from raftdiff.reporting.model_card import PATH_PLACEHOLDER
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.checks import read_checks

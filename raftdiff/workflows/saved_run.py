@@ -13,9 +13,9 @@ from raftdiff.assembly.build import load_model
 from raftdiff.config.overrides import is_single_file_name
 from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, ResumeError, WeightsError
-from raftdiff.functional.verdict import compute_run_verdict
 from raftdiff.storage.files import verify_manifest
 from raftdiff.storage.metrics import is_finished, read_finished_reports
+from raftdiff.verdict.verdict import compute_run_verdict
 
 from .model_verification import find_model_mismatch
 from .runs import RunLike, resolve_run_config

@@ -33,7 +33,7 @@ from raftdiff.core.errors import ConfigError, ResumeError, ScoringError, Weights
 from raftdiff.core.types import Prompt
 from raftdiff.reporting.charts import build_round_curves
 from raftdiff.reporting.display import STAGE_FILE_ENV, create_display
-from raftdiff.storage.blind_test import read_blind_test
+from raftdiff.storage.blind_votes import read_blind_test
 from raftdiff.storage.files import MANIFEST, publish_folder, verify_manifest, write_file
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import append_metrics, read_metrics

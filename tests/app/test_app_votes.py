@@ -17,7 +17,7 @@ import yaml
 from safetensors.torch import load_file
 
 from raftdiff.app.arena.arena import NUM_BLIND_VOTES, Arena
-from raftdiff.app.arena.blind_test import is_preferred, tally_votes
+from raftdiff.app.arena.blind_votes import is_preferred, tally_votes
 from raftdiff.app.arena.leaderboard import (
     ELO_SCALE,
     compute_agreements,

@@ -22,10 +22,10 @@ from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.prompts import load_prompts
 from raftdiff.functional.seeds import derive_sample_seed
-from raftdiff.functional.verdict import Finding
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reward_models.image_stats import ImageStatsReward, JpegReward
 from raftdiff.storage.samples import SampleStore
+from raftdiff.verdict.verdict import Finding
 from support.cli import run_cli
 from support.rounding import assert_same
 from support.tiny_runs import make_tiny_pipeline
@@ -157,7 +157,7 @@ def test_llm_demo_prints_table_and_load_snippet(tmp_path, monkeypatch):
     (tmp_path / "demo-text.yaml").write_text(dump_config(small), encoding="utf-8")
     monkeypatch.setattr(loading, "PRESETS_DIR", tmp_path)
     # So small a run gains nothing.
-    monkeypatch.setattr("raftdiff.functional.verdict._classify", lambda *_: Finding("healthy", "", ""))
+    monkeypatch.setattr("raftdiff.verdict.verdict._classify", lambda *_: Finding("healthy", "", ""))
     shown = run_cli("demo", "text", "--output", tmp_path, "--seed", 3)
     assert shown.code == 0, shown.err
     table = shown.out.split("\n\n")[1]

@@ -14,14 +14,14 @@ from raftdiff.cli.main import parse_args
 from raftdiff.config.schema import FullSize, RunConfig
 from raftdiff.core.errors import SamplingError
 from raftdiff.core.types import NON_FINITE_LATENTS, Phase, Prompt, Sample
-from raftdiff.functional.advice import format_settings, suggest_training_size
 from raftdiff.functional.preferences import choose_held_out_prompts
-from raftdiff.functional.validity import check_finite
-from raftdiff.functional.verdict import compute_run_verdict
-from raftdiff.loop.budget import compute_round_size
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.runtime.cost_tracker import count_training_passes
 from raftdiff.storage.samples import SampleStore
+from raftdiff.training.round_size import compute_round_size
+from raftdiff.verdict.advice import format_settings, suggest_training_size
+from raftdiff.verdict.validity import check_finite
+from raftdiff.verdict.verdict import compute_run_verdict
 from support.simulated_runs import SimulatedRun
 from support.tiny_runs import make_pipeline_run, make_three_weights_run, make_tiny_config
 from support.tiny_text import make_text_config, make_text_run

@@ -25,7 +25,6 @@ from raftdiff.core.types import Example, Prompt
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Session
 from raftdiff.loop.scoring import compute_reward_values
-from raftdiff.loop.trainer import Trainer
 from raftdiff.pipelines.diffusion.memory_savers import offload_components
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.reward_models.function import FunctionReward
@@ -33,6 +32,7 @@ from raftdiff.runtime.interrupts import Interrupted, StopRequest
 from raftdiff.runtime.sharding import shard_model
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.samples import SampleStore
+from raftdiff.training.trainer import Trainer
 from support.algorithms import make_raft
 from support.families import CALLS
 from support.families.chat import make_qwen_image

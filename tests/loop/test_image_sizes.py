@@ -13,9 +13,9 @@ from raftdiff.config.schema import ImageSize
 from raftdiff.core.errors import ConfigError
 from raftdiff.functional.seeds import choose_image_sizes
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.loop.trainer import Trainer
 from raftdiff.planning.probe import build_measured_plan
 from raftdiff.storage.samples import SampleStore
+from raftdiff.training.trainer import Trainer
 from support.data import write_preferences
 from support.processes import assert_same_samples, run_distributed
 from support.tiny_runs import (

@@ -14,10 +14,10 @@ from safetensors.torch import load_file
 
 from raftdiff.core.errors import SamplingError
 from raftdiff.core.types import NON_FINITE_LATENTS, Prompt, Sample
-from raftdiff.functional.validity import check_finite
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.files import read_meta
+from raftdiff.verdict.validity import check_finite
 from support.cli import run_cli, run_cli_failing
 from support.tiny_runs import (
     ADAPTER_FILE,

@@ -21,12 +21,12 @@ from raftdiff.core.errors import RaftdiffError
 from raftdiff.core.types import Batch, Prompt
 from raftdiff.data.images import ORIENTATION
 from raftdiff.data.prompts import load_prompts
-from raftdiff.functional.diversity import compute_signature, signature_distance
-from raftdiff.functional.evaluation import CHANGE_WITHOUT_TRIGGER
 from raftdiff.pipelines.lora.files import find_lora_file, read_header
 from raftdiff.planning.planner import plan_run
 from raftdiff.storage.sample_shards import read_examples
 from raftdiff.storage.samples import SampleStore
+from raftdiff.verdict.diversity import compute_signature, signature_distance
+from raftdiff.verdict.evaluation import CHANGE_WITHOUT_TRIGGER
 from support.cli import run_cli, run_cli_failing
 from support.references import RED, TOY_REFERENCE_REWARDS, read_training_captions, write_examples
 from support.tiny_runs import PROMPTS, Redness, make_pipeline_run, make_tiny_config, make_tiny_pipeline

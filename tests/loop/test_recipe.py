@@ -27,13 +27,13 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.registry import ALGORITHMS as ALGORITHM_REGISTRY
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Example, Moments, Prompt, Sample
-from raftdiff.loop.drift import ImageDriftProbe
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.reward_models.scoring import compute_differentiable_reward
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.checkpoints import CheckpointManager
+from raftdiff.training.drift import ImageDriftProbe
 from support.algorithms import make_rest
 from support.tiny_runs import (
     PROMPTS,
@@ -168,7 +168,7 @@ def test_rounds_with_a_baseline_end_at_their_target_drift(tmp_path):
 def test_ema_follows_a_rescaled_round(tmp_path, monkeypatch):
     changes = []
     for scale in (1.0, 0.5):
-        monkeypatch.setattr("raftdiff.loop.trainer.compute_update_scale", lambda drift, target, scale=scale: scale)
+        monkeypatch.setattr("raftdiff.training.trainer.compute_update_scale", lambda drift, target, scale=scale: scale)
         config = configure(tmp_path / str(scale), rounds=1, training={"steps": 8, "target_drift": 0.002})
         run_rounds(make_pipeline_run(config))
         adapter = load(read_exported_adapter(config.folder))

@@ -33,7 +33,7 @@ from raftdiff.core.errors import (
     WeightsError,
 )
 from raftdiff.core.types import Example, Prompt, Sample
-from raftdiff.loop.evaluation import evaluate_run
+from raftdiff.loop.evaluation.evaluation import evaluate_run
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy

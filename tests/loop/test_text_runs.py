@@ -24,7 +24,6 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError, DataError, SamplingError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.user_data import load_texts
-from raftdiff.functional.diversity import compute_diversity, distinct_2, text_distance
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.planning.probe import build_measured_plan
 from raftdiff.planning.static_plan import build_static_plan
@@ -32,6 +31,7 @@ from raftdiff.reporting.model_card import escape_markdown
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.samples import SampleStore
+from raftdiff.verdict.diversity import compute_diversity, distinct_2, text_distance
 from raftdiff.workflows.compare import compare_methods
 from support.align import align
 from support.cli import run_cli, run_cli_failing

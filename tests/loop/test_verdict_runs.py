@@ -13,11 +13,11 @@ import numpy as np
 import pytest
 
 from raftdiff.assembly.build import build
-from raftdiff.functional.evaluation import HELD_OUT_PAIRS
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.storage.samples import open_evaluation_store
+from raftdiff.verdict.evaluation import HELD_OUT_PAIRS
 from support.data import write_preferences
 from support.tiny_runs import RecordingDisplay, make_pipeline_run, make_tiny_config
 from support.tiny_text import WORDS, make_text_config, make_tiny_language_model

@@ -19,13 +19,9 @@ from raftdiff.config.schema import AdapterConfig, ModelConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError, WeightsError
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.configuration import configure_pipeline
-from raftdiff.pipelines.diffusion.loading import (
-    build_empty_components,
-    load_empty_pipeline,
-    load_pipeline,
-)
+from raftdiff.pipelines.diffusion.loading.pipeline import build_empty_components, load_empty_pipeline, load_pipeline
+from raftdiff.pipelines.diffusion.loading.single_file import infer_config_repo
 from raftdiff.pipelines.diffusion.prompts.encodings import hash_encoders
-from raftdiff.pipelines.diffusion.single_file import infer_config_repo
 from raftdiff.pipelines.lora.apply import load_lora
 from raftdiff.pipelines.quantization import get_quantized_format
 from raftdiff.reward_models.function import FunctionReward

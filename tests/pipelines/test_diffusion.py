@@ -35,7 +35,6 @@ from transformers import CLIPConfig, CLIPImageProcessor, CLIPVisionConfig
 from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError, DataError, WeightsError
 from raftdiff.core.types import Sample, TrainingNoise
-from raftdiff.functional.health import MAX_NORM_RATIO
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.diffusion.prompts.arguments import EMPTY_PROMPT, UnconditionalPrompt
 from raftdiff.pipelines.diffusion.prompts.ragged import RaggedBatchError, run_by_shape
@@ -47,6 +46,7 @@ from raftdiff.pipelines.diffusion.user_images import LatentLayout
 from raftdiff.pipelines.lora.apply import attach_lora, remove_policy_lora
 from raftdiff.pipelines.lora.lora import list_adapters
 from raftdiff.pipelines.lora.targets import find_target_modules
+from raftdiff.verdict.health import MAX_NORM_RATIO
 from support import tiny_models
 from support.align import align
 from support.families import FAMILIES

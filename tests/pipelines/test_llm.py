@@ -29,12 +29,12 @@ from transformers import (
 from raftdiff.config.schema import AdapterConfig, ModelConfig, RunConfig, TrainingConfig
 from raftdiff.core.errors import ConfigError, DataError, WeightsError
 from raftdiff.core.types import Example, Prompt, Sample, pad_rows
-from raftdiff.loop.trainer import Trainer
 from raftdiff.pipelines.language import sampler
 from raftdiff.pipelines.language.model import LanguageModel, check_weights_dtype, load_language_model
 from raftdiff.pipelines.language.policy import LanguagePolicy
 from raftdiff.pipelines.language.sampler import sample_tokens
 from raftdiff.pipelines.lora.apply import load_lora, remove_policy_lora
+from raftdiff.training.trainer import Trainer
 from support.algorithms import make_dpo
 from support.rounding import assert_same
 from support.tiny_text import CONTEXT, END, FAMILIES, PROMPTS, WORDS, make_tiny_language_model, make_tiny_tokenizer

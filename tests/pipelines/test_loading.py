@@ -30,11 +30,10 @@ from raftdiff.config.schema import AdapterConfig, ModelConfig, RunConfig, Traini
 from raftdiff.core.errors import ConfigError, MissingExtraError, RaftdiffError, WeightsError
 from raftdiff.core.types import Example
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.loop.trainer import Trainer
 from raftdiff.pipelines.diffusion.attention import get_attention_api, set_attention_backend
 from raftdiff.pipelines.diffusion.configuration import configure_pipeline
 from raftdiff.pipelines.diffusion.introspection import get_size_multiple
-from raftdiff.pipelines.diffusion.loading import load_pipeline
+from raftdiff.pipelines.diffusion.loading.pipeline import load_pipeline
 from raftdiff.pipelines.diffusion.memory_savers import offload_components
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.language.policy import LanguagePolicy
@@ -43,6 +42,7 @@ from raftdiff.pipelines.lora.files import read_header
 from raftdiff.pipelines.lora.lora import list_adapters
 from raftdiff.pipelines.pipeline_utils import check_weights_for_training
 from raftdiff.storage.files import publish_folder
+from raftdiff.training.trainer import Trainer
 from support import tiny_models
 from support.algorithms import make_raft
 from support.align import align

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from raftdiff.config.schema import AdapterConfig
-from raftdiff.loop.evaluation import evaluate_run
+from raftdiff.loop.evaluation.evaluation import evaluate_run
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.scheduler_patches import record_steps
 from support.families import make_batch, make_policy, perturb_adapter

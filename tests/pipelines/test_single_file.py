@@ -16,8 +16,8 @@ from raftdiff.assembly.build import build, build_policy
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import WeightsError
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.pipelines.diffusion.loading import load_empty_pipeline, load_pipeline
-from raftdiff.pipelines.diffusion.single_file import infer_config_repo
+from raftdiff.pipelines.diffusion.loading.pipeline import load_empty_pipeline, load_pipeline
+from raftdiff.pipelines.diffusion.loading.single_file import infer_config_repo
 from raftdiff.workflows.export import export_merged
 from support import tiny_models
 from support.families import make_pipeline
@@ -119,7 +119,7 @@ def test_few_steps_start_at_last_timestep(write_model, steps: int, first: int, d
 @pytest.mark.slow
 def test_timesteps_of_teacher_depend_on_its_own_path(published_models: Path, tmp_path: Path, monkeypatch):
     folder = str(published_models / "sdxl")
-    monkeypatch.setattr("raftdiff.pipelines.diffusion.loading.infer_config_repo", lambda path: folder)
+    monkeypatch.setattr("raftdiff.pipelines.diffusion.loading.pipeline.infer_config_repo", lambda path: folder)
     algorithm = {"name": "raft", "teacher": f"{folder}.safetensors"}
     run: Any = build(
         make_tiny_config(tmp_path, model={"path": folder}, algorithm=algorithm, rewards=[{"name": "jpeg"}])

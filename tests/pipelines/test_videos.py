@@ -19,8 +19,8 @@ from raftdiff.core.reward import split_frames
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.introspection import check_pipeline
+from raftdiff.pipelines.diffusion.loading.scheduler import build_scheduler
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
-from raftdiff.pipelines.diffusion.scheduler_loading import build_scheduler
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.reward_models.outputs import get_pixels
 from raftdiff.storage.samples import SampleStore

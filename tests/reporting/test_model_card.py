@@ -14,11 +14,11 @@ from PIL import Image
 
 from raftdiff.config.schema import RewardConfig, RunConfig
 from raftdiff.core.types import Evaluation, Interval, Prompt, RoundReport, Sample
-from raftdiff.functional.verdict import Verdict, collect_evidence
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.model_card import build_provenance, escape_markdown, write_model_card
 from raftdiff.reporting.report import redact_settings
 from raftdiff.reporting.result import Result
+from raftdiff.verdict.verdict import Verdict, collect_evidence
 from support.tiny_runs import make_pipeline_run, make_tiny_config
 
 HOSTILE = "]($(x)) <script>alert(1)</script> | **b** `c` @all http://x.y\n---\n# head"

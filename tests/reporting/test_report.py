@@ -30,7 +30,6 @@ from raftdiff.core.types import (
     ScoredSample,
     StageCost,
 )
-from raftdiff.functional.verdict import Verdict
 from raftdiff.reporting.charts import Curve, draw_chart
 from raftdiff.reporting.formatting import MISSING_VALUE, format_duration, format_interval
 from raftdiff.reporting.images import make_image_grid
@@ -38,6 +37,7 @@ from raftdiff.reporting.report import write_report
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.tables import build_metric_rows, build_results_table
 from raftdiff.storage.metrics import append_metrics, read_finished_reports, read_metrics
+from raftdiff.verdict.verdict import Verdict
 from support.data import make_evaluation, make_round_report
 from support.disk import limit_file_size
 

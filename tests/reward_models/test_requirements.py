@@ -16,7 +16,6 @@ from raftdiff.config.schema import RewardConfig, RunConfig
 from raftdiff.core.errors import DataError, ScoringError
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import InputImage, Prompt, Sample
-from raftdiff.functional.evaluation import summarize_evaluation
 from raftdiff.functional.objectives import scalarize_applicable
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.stored_scores import build_combination, load_scores
@@ -25,6 +24,7 @@ from raftdiff.reward_models.requirements import find_inapplicable
 from raftdiff.reward_models.scoring import score_in_batches, score_samples
 from raftdiff.reward_models.text.rules import ExactMatchReward, LengthReward
 from raftdiff.storage.samples import SampleStore
+from raftdiff.verdict.evaluation import summarize_evaluation
 from support.tiny_runs import RecordingDisplay, make_tiny_config, make_tiny_pipeline, redness
 
 IMAGE = (InputImage(file=Path(), sha256="0", size=(8, 8)),)

@@ -22,7 +22,6 @@ from raftdiff.config.schema import RewardConfig
 from raftdiff.core.errors import ConfigError, DataError, WeightsError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.functional.diversity import compute_diversity
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reward_models.aesthetic import AestheticReward, load_head
 from raftdiff.reward_models.clip import ClipReward
@@ -35,6 +34,7 @@ from raftdiff.shapes.rewards import ShapesOracleReward, ShapesRatingReward
 from raftdiff.shapes.scenes import Scene, SceneObject, render
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.samples import SampleStore
+from raftdiff.verdict.diversity import compute_diversity
 from support.rounding import assert_same
 from support.tiny_runs import make_three_weights_run, make_tiny_config
 

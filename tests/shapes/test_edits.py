@@ -15,12 +15,12 @@ from raftdiff.config import loading
 from raftdiff.config.loading import load_preset
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.prompts import load_prompts
-from raftdiff.functional.verdict import Finding
 from raftdiff.shapes.edits import EDIT_KINDS, Edit, judge_edit, parse_edit, random_edit
 from raftdiff.shapes.prompts import edits
 from raftdiff.shapes.rewards import ShapesEditReward
 from raftdiff.shapes.scenes import Scene, SceneObject, render
 from raftdiff.storage.metrics import read_finished_reports
+from raftdiff.verdict.verdict import Finding
 from support.cli import run_cli
 
 CIRCLE = SceneObject(shape="circle", rgb=(220, 40, 40), x=40, y=20, radius=10)
@@ -105,7 +105,7 @@ def test_demo_prints_table_and_load_snippet(tmp_path, monkeypatch):
     (tmp_path / "demo-edit.yaml").write_text(SMALL, encoding="utf-8")
     monkeypatch.setattr(loading, "PRESETS_DIR", tmp_path)
     # So small a run gains nothing.
-    monkeypatch.setattr("raftdiff.functional.verdict._classify", lambda *_: Finding("healthy", "", ""))
+    monkeypatch.setattr("raftdiff.verdict.verdict._classify", lambda *_: Finding("healthy", "", ""))
 
     shown = run_cli("demo", "edit", "--output", tmp_path)
 

@@ -21,11 +21,11 @@ from raftdiff.core.types import (
     RoundReport,
     Sample,
 )
-from raftdiff.functional.diversity import Signature, compute_diversity, compute_signature, group_by_prompt
-from raftdiff.functional.evaluation import HELD_OUT_PAIRS, compute_statistics, summarize_evaluation
-from raftdiff.functional.history import History
 from raftdiff.functional.preferences import pairwise_accuracy
-from raftdiff.functional.verdict import Verdict, collect_evidence, compute_run_verdict
+from raftdiff.verdict.diversity import Signature, compute_diversity, compute_signature, group_by_prompt
+from raftdiff.verdict.evaluation import HELD_OUT_PAIRS, compute_statistics, summarize_evaluation
+from raftdiff.verdict.history import History
+from raftdiff.verdict.verdict import Verdict, collect_evidence, compute_run_verdict
 
 
 @dataclass(frozen=True)

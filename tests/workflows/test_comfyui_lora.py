@@ -15,11 +15,11 @@ from raftdiff.assembly.build import build
 from raftdiff.config.overrides import read_run_config
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.layout import RunPaths
-from raftdiff.functional.faults import Rank
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.lora.files import find_lora_file
 from raftdiff.pipelines.lora.read import read_lora
 from raftdiff.reporting.result import Result
+from raftdiff.verdict.faults import Rank
 from raftdiff.workflows.export import convert_for_comfyui
 from support.cli import run_cli
 from support.tiny_runs import ADAPTER_FILE, make_tiny_config, make_tiny_pipeline
@@ -72,7 +72,7 @@ def test_terminal_report_and_card_name_the_file_and_trigger(renamed):
 @pytest.mark.parametrize("best_round", [1, 2])
 def test_file_follows_the_exported_round_and_the_name(renamed, monkeypatch, best_round):
     assert raftdiff.rewrite_report(renamed.folder).comfyui_path == renamed.folder / "run.safetensors"
-    monkeypatch.setattr("raftdiff.functional.faults._rank_round", lambda _, round: Rank(3, True, round == best_round))
+    monkeypatch.setattr("raftdiff.verdict.faults._rank_round", lambda _, round: Rank(3, True, round == best_round))
     assert run_cli("resume", renamed.folder, "--rounds", 2).code == 0
     assert renamed.list_saved_rounds() == [1, 2]
     assert list(renamed.folder.glob("*.safetensors")) == [renamed.comfyui_lora]

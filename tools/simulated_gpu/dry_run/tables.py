@@ -1,6 +1,6 @@
 """Simulate the figures in the tables of docs/gpu.md, and write them to docs/results/dry-run.json.
 
-    .venv/bin/python -m tools.simulated_gpu.dry_run.tables && .venv/bin/python docs/make_plans.py
+    .venv/bin/python -m tools.simulated_gpu.dry_run.tables && .venv/bin/python -m tools.docs.make_plans
 
 It takes about 35 runs, and over half an hour on two cores. With names of presets or models, it updates only those.
 """

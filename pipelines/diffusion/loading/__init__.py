@@ -1,0 +1,1 @@
+"""Loading diffusion pipelines from the Hub, from folders and from single files."""

@@ -1,0 +1,1 @@
+"""Evaluating a policy against its base model, in a run and outside of one."""

@@ -1,0 +1,1 @@
+"""Keeping a run folder: checkpoints, resuming, the exported LoRA and the report."""

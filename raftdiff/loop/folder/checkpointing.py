@@ -1,0 +1,92 @@
+"""Save the training state of a run, and load it again."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+
+import torch
+
+from raftdiff.config.loading import dump_saved_config
+from raftdiff.core.types import RoundReport
+from raftdiff.loop.run import Run, Session
+from raftdiff.reporting.model_card import PATH_PLACEHOLDER
+from raftdiff.runtime.sharding import should_shard
+from raftdiff.storage.checkpoints import Checkpoint
+from raftdiff.verdict.faults import choose_export_round, choose_rollback_round
+from raftdiff.verdict.history import History
+
+
+def save_checkpoint(session: Session, round: int, step: int, reports: Sequence[RoundReport]) -> None:
+    """Save a checkpoint.
+
+    All processes must call this, because sharded state has to be gathered. The main process writes the files.
+
+    Args:
+        session: the run in progress.
+        round: the number of finished rounds.
+        step: the number of optimizer steps taken in the next round.
+        reports: the reports of the base model and of the finished rounds.
+    """
+    run = session.run
+    costs = session.sum_costs() if step else ()  # those of finished rounds are in their reports
+    if not session.is_main and not should_shard(run.accelerator):
+        return
+    state = session.trainer.state()
+    if not session.is_main:
+        return
+
+    session.check_lock()
+    meta = {
+        "fingerprint": run.policy.fingerprint(),
+        "data": run.data_fingerprint,
+        "parts": sorted(state),
+        "costs": [asdict(cost) for cost in costs],
+        "rewards": get_reward_sources(run),
+        # For `rewrite_report`, which has neither the model nor the data. The run folder may have moved by then.
+        "load_snippet": run.load_snippet.replace(str(session.paths.lora), PATH_PLACEHOLDER),
+        "overlap_warning": run.overlap_warning,
+        "checks": [asdict(check) for check in run.checks],
+        "provisional": session.resume_step is not None,
+    }
+    rounds_to_keep = _list_needed_rounds(run, reports)
+    if session.resume_step is not None:  # `resume` returns to the state before this round, with all that it needs
+        rounds_to_keep.extend(range(round))
+    extra_files = {
+        session.paths.config.name: dump_saved_config(session.config).encode(),
+        session.paths.metrics.name: session.paths.metrics.read_bytes(),
+    }
+    keep_step = session.resume_step or 0
+    session.checkpoints.save(round, step, state, meta, rounds_to_keep, extra_files, keep_step=keep_step)
+
+
+def restore_trainer(session: Session, checkpoint: Checkpoint) -> None:
+    """Restore the adapter and the rest of the training state."""
+    session.trainer.load_state({name: checkpoint.tensors(name) for name in checkpoint.meta["parts"]})
+
+
+def _list_needed_rounds(run: Run, reports: Sequence[RoundReport]) -> list[int]:
+    """Return the round that would be exported now, and the one that going back would return to."""
+    history = History.from_reports(run.config, reports)
+    rounds = [choose_export_round(history)]
+    if run.config.evaluation.early_stopping:
+        rounds.append(choose_rollback_round(history))
+    return rounds
+
+
+def get_reward_sources(run: Run) -> dict[str, str | None]:
+    """Return where the model weights of each reward come from.
+
+    Returns:
+        `Reward.weights_from` of each training and held-out reward, by its name.
+    """
+    return {weighted.reward.name: weighted.reward.weights_from for weighted in (*run.rewards, *run.held_out_rewards)}
+
+
+def load_export_adapter(checkpoint: Checkpoint) -> Mapping[str, torch.Tensor]:
+    """Load the adapter weights to export.
+
+    Returns:
+        The tensors by name: the EMA weights if the checkpoint has them, otherwise the trained ones.
+    """
+    return checkpoint.tensors("ema" if "ema" in checkpoint.meta["parts"] else "adapter")

@@ -1,0 +1,112 @@
+"""Name the command that starts a new run in place of one that cannot resume."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+
+from raftdiff.config.loading import has_earlier_format, load_checkpoint_config, load_given_config
+from raftdiff.config.overrides import read_run_config
+from raftdiff.config.paths import find_unused_name, list_working_directories, relocate_paths
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.errors import ChangedRunError, ResumeError
+from raftdiff.core.layout import RunPaths
+from raftdiff.loop.run import Run
+from raftdiff.storage.files import read_meta, verify_manifest
+from raftdiff.storage.metrics import is_finished
+
+SHAPE_SETTINGS = {"method", "rank", "targets", "text_encoders"}  # of `adapter`; `init_from` cannot change them
+
+
+def check_run_format(folder: Path, *, has_user_objects: bool = False) -> None:
+    """Check that a folder has no run of an earlier format, without writing to it.
+
+    Args:
+        folder: the run folder, which need not exist.
+        has_user_objects: whether to advise a call of `align` instead of a command.
+
+    Raises:
+        ResumeError: it has one. The message says how to continue from its LoRA.
+    """
+    paths = RunPaths(folder)
+    if not has_earlier_format(paths):
+        return
+    saved = read_run_config(folder)
+    given = load_given_config(paths)
+    given = relocate_paths(given, list_working_directories(folder, given))
+    given = given.model_copy(update={"output": saved.output, "name": saved.name})
+    lora = None if saved.adapter.method == "full" else _find_saved_lora(paths)
+    advice = "Its LoRA still loads, exports and serves as adapter.init_from. To continue" if lora else "To start again"
+    command = _format_command(given, lora, has_user_objects=has_user_objects)
+    raise ResumeError(
+        f"{folder} is from raftdiff 0.5.0 or earlier, and cannot resume because the recipe and the evaluation have "
+        f"changed. {advice}, run `{command}`"
+    )
+
+
+@contextmanager
+def explain_new_run(run: Run) -> Iterator[None]:
+    """Context manager that adds to a ChangedRunError how to train with the change."""
+    try:
+        yield
+    except ChangedRunError as error:
+        lora = _find_lora_to_continue(run)
+        action = "continue from its LoRA" if lora else "start again"
+        command = _format_command(run.given_config or run.config, lora, has_user_objects=run.has_user_objects)
+        raise ChangedRunError(f"{error}. To {action} with the change, run `{command}`") from None
+
+
+def _find_saved_lora(paths: RunPaths) -> Path | None:
+    """Return the exported or else the newest LoRA that is intact."""
+    candidates = [paths.lora] if is_finished(paths.folder) else []
+    candidates += [paths.round_lora(round) for round in reversed(paths.list_saved_rounds())]
+    return next((path for path in candidates if not verify_manifest(path)), None)
+
+
+def _find_lora_to_continue(run: Run) -> Path | None:
+    """Return the saved LoRA, unless the change is to its shape or to what it started from."""
+    paths = run.config.paths
+    lora = _find_saved_lora(paths)
+    if lora is None or read_meta(lora)["fingerprint"] != run.policy.fingerprint():
+        return None
+    adapter = run.config.adapter
+    previous = load_checkpoint_config(paths) or run.config
+    has_same_shape = adapter.model_dump(include=SHAPE_SETTINGS) == previous.adapter.model_dump(include=SHAPE_SETTINGS)
+    return lora if has_same_shape and adapter.method != "full" else None
+
+
+def _format_command(config: RunConfig, lora: Path | None, *, has_user_objects: bool) -> str:
+    """Return the command or the Python call that starts a run with the settings of this one."""
+    name = find_unused_name(config.output, config.name)
+    if has_user_objects:
+        adapter = f", adapter={{'init_from': {str(lora)!r}}}" if lora else ""
+        return f"align(..., name={name!r}{adapter})"
+
+    # It does not read the edited config.yaml, which the user has to restore.
+    paths = config.paths
+    settings = config.model_dump(mode="json")
+    settings["name"] = name
+    if lora:
+        settings["adapter"]["init_from"] = str(lora)
+    changes = _find_changes(load_given_config(paths).model_dump(mode="json"), settings)
+    arguments = ["raftdiff", "train", str(paths.given_config if paths.given_config.is_file() else paths.config)]
+    arguments += [f"--{key}={value if isinstance(value, str) else json.dumps(value)}" for key, value in changes.items()]
+    rewards = (*config.rewards, *config.evaluation.held_out_rewards)
+    if ":" in config.algorithm.name or any(":" in reward.name for reward in rewards):
+        arguments.append("--allow-code")
+    return shlex.join(arguments)
+
+
+def _find_changes(old: Mapping[str, object], new: Mapping[str, object], prefix: str = "") -> dict[str, object]:
+    """Return the overrides that turn `old` into `new`. A mapping that has gained or lost keys is replaced whole."""
+    changes: dict[str, object] = {}
+    for name, value in new.items():
+        previous = old[name]
+        if isinstance(value, dict) and isinstance(previous, dict) and value.keys() == previous.keys():
+            changes |= _find_changes(previous, value, f"{prefix}{name}.")
+        elif value != previous:
+            changes[prefix + name] = value
+    return changes

@@ -1,0 +1,391 @@
+"""Publish rounds and the result of a run: metrics, checkpoints, report and adapter."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from raftdiff.core.errors import ConfigError, EndpointError, SamplingError, ScoringError, truncate
+from raftdiff.core.types import (
+    Evaluation,
+    Example,
+    Group,
+    Moments,
+    Phase,
+    RoundReport,
+    Sample,
+    ScoredSample,
+)
+from raftdiff.functional.objectives import compute_evaluation_scores
+from raftdiff.functional.selection import find_tied_prompts
+from raftdiff.loop.budget import count_rounds_per_checkpoint, ends_block, get_stop_reason
+from raftdiff.loop.run import Run, Session
+from raftdiff.reporting.model_card import (
+    build_modelspec,
+    build_provenance,
+    format_mismatch_warning,
+    format_skipped_layers,
+    write_model_card,
+)
+from raftdiff.reporting.result import Result
+from raftdiff.reporting.tracking import Tracker
+from raftdiff.runtime.batches import group_indices
+from raftdiff.runtime.cost_tracker import count_training_passes
+from raftdiff.storage.files import publish_folder, publish_safetensors, remove, sort_header, write_file
+from raftdiff.storage.metrics import append_metrics, find_comfyui_lora, flatten_metrics
+from raftdiff.storage.samples import SampleStore
+from raftdiff.verdict.advice import format_settings, suggest_longer_texts
+from raftdiff.verdict.evaluation import TRUNCATED, is_truncated
+from raftdiff.verdict.faults import find_fault
+from raftdiff.verdict.history import History
+
+from .checkpointing import load_export_adapter, save_checkpoint
+from .kept_samples import discard_old_samples, find_first_needed_round
+from .report import write_run_report
+
+MAX_TRACKED_PROMPTS = 8  # held-out prompts whose images are sent to the experiment tracker
+MAX_TRUNCATED_FRACTION = 0.5  # of the held-out texts; above it, a warning is logged
+
+
+def summarize_round(
+    session: Session,
+    round: int,
+    phase: Phase,
+    groups: Sequence[Group],
+    moments: Mapping[str, Moments],
+    examples: Sequence[Example],
+    training: Mapping[str, float],
+    reports: Sequence[RoundReport],
+) -> RoundReport:
+    """Build the report of a round from its stages up to training. All processes must call this.
+
+    Args:
+        session: the run in progress. Its costs since the last report are collected and reset.
+        round: the round number; 0 for the base model.
+        phase: the round's position in the schedule of the algorithm.
+        groups: the scored samples by prompt.
+        moments: the running statistics of each reward by its name.
+        examples: the selected training examples.
+        training: the mean training metrics.
+        reports: the reports of the base model and of the earlier rounds.
+
+    Returns:
+        The report, which becomes one line of metrics.jsonl.
+    """
+    run = session.run
+    if run.algorithm.trains_on == "samples and data":
+        groups = _exclude_user_data(groups, run.data)  # the round did not generate it
+    all_samples: list[ScoredSample] = []
+    scored_samples: list[ScoredSample] = []
+    for group in groups:
+        all_samples.extend(group.samples)
+        scored_samples.extend(group.scored)
+    num_invalid = sum(scored.sample.invalid_reason is not None for scored in all_samples)
+    can_skip_prompts = run.writer is None and len(run.prompts) > (run.config.prompts.per_round or math.inf)
+    return RoundReport(
+        round=round,
+        requested=len(all_samples),
+        scored=len(scored_samples),
+        failed=len(all_samples) - len(scored_samples) - num_invalid,
+        skipped=num_invalid,
+        selected=len(examples),
+        rewards=_compute_reward_means(session, scored_samples, reports[0].evaluations[0]) if scored_samples else {},
+        training=training,
+        costs=session.collect_costs(),
+        phase=phase,
+        moments=moments,
+        tied_prompts=find_tied_prompts(groups, examples) if can_skip_prompts and not phase.improve else (),
+    )
+
+
+def _exclude_user_data(groups: Sequence[Group], data: Sequence[Example]) -> list[Group]:
+    data_ids = {example.sample.id for example in data}
+    filtered = []
+    for group in groups:
+        generated = tuple(scored for scored in group.samples if scored.sample.id not in data_ids)
+        filtered.append(replace(group, samples=generated))
+    return filtered
+
+
+def _compute_reward_means(
+    session: Session, scored_samples: Sequence[ScoredSample], base: Evaluation
+) -> dict[str, float]:
+    means = {}
+    for name in dict.fromkeys(name for scored in scored_samples for name in scored.scores):
+        values = [scored.scores[name] for scored in scored_samples if name in scored.scores]
+        means[name] = float(np.mean(values))
+    reward_N = _combine_as_in_evaluations(session, scored_samples, base)
+    by_prompt = group_indices(scored.sample.prompt.id for scored in scored_samples)
+    means["reward"] = float(reward_N.mean())
+    means["best_of_group"] = float(np.mean([float(reward_N[indices].max()) for indices in by_prompt]))
+    means["log_ratio"] = float(np.mean([scored.log_ratio for scored in scored_samples]))
+    if all(scored.sample.completion is not None for scored in scored_samples):
+        means[TRUNCATED] = float(np.mean([is_truncated(scored.sample) for scored in scored_samples]))
+    return means
+
+
+def _combine_as_in_evaluations(session: Session, samples: Sequence[ScoredSample], base: Evaluation) -> torch.Tensor:
+    """Return combined rewards [N] on the scale of all rounds. Those that selection ranks by can have a mean of 0."""
+    weights = session.reward_weights
+    values = {name: torch.tensor([scored.scores.get(name, math.nan) for scored in samples]) for name in weights}
+    inapplicable = {name: value_N.isnan() for name, value_N in values.items()}
+    scores = compute_evaluation_scores(values, weights, session.config.combine, base=base, inapplicable=inapplicable)
+    return scores["reward"]
+
+
+# -- after each round -------------------------------------------------------------------------------------------------
+
+
+def publish_base(session: Session, evaluations: tuple[Evaluation, ...]) -> RoundReport:
+    """Record the evaluations of the base model as round 0. All processes must call this.
+
+    Args:
+        session: the run in progress.
+        evaluations: one for each guidance scale.
+
+    Returns:
+        The report of round 0.
+    """
+    report = summarize_round(
+        session, 0, Phase(sampled_round=0), groups=[], moments={}, examples=[], training={}, reports=[]
+    )
+    report = replace(report, evaluations=evaluations)
+    if session.is_main:
+        append_metrics(session.paths.metrics, report)
+        _log_to_tracker(session.run.tracker, report, session.open_evaluation_store())
+    if session.config.evaluation.early_stopping:  # the run may go back to the base model
+        with session.stop.deferred():
+            save_checkpoint(session, 0, 0, [report])
+    display_round(session.run, report)
+    return report
+
+
+def publish_round(session: Session, report: RoundReport, earlier: Sequence[RoundReport]) -> None:
+    """Write the LoRA and the metrics of a round, then the checkpoint that commits it. All processes must call this.
+
+    A small round has a LoRA and a checkpoint only if it ends a block (`count_block_rounds`) or the run.
+    report.html is updated too, within the time that `Session.report_budget` allows. `finish_run` always writes it.
+
+    Args:
+        session: the run in progress.
+        report: the report of the round.
+        earlier: the reports of the base model and of all earlier rounds.
+    """
+    run = session.run
+    reports = [*earlier, report]
+    is_last = get_stop_reason(run.config, reports, count_training_passes(reports)) is not None
+    is_block_end = is_last or ends_block(run.config, run.algorithm, report.round, bool(report.evaluations))
+    rounds_per_checkpoint = count_rounds_per_checkpoint(run.config, run.algorithm)
+    with session.stop.deferred():
+        if session.is_main:
+            session.check_lock()
+            if is_block_end:
+                save_round_lora(session, report.round)
+            append_metrics(session.paths.metrics, report)
+        if is_block_end or rounds_per_checkpoint == 1:
+            save_checkpoint(session, report.round, 0, reports)
+
+    if session.is_main:
+        discard_old_samples(session, reports, first_round=find_first_needed_round(session, earlier))
+        if session.report_budget.is_available:
+            with session.report_budget.spend(), _log_write_errors("the report", run.display.log):
+                write_run_report(_build_result(run, reports), session.store, warn=run.display.log)
+        _log_to_tracker(run.tracker, report, session.open_evaluation_store())
+        session.remote_copy.update()
+    session.wait_for_everyone()
+
+    display_round(run, report, earlier)
+    if report.evaluations:
+        fault = find_fault(History.from_reports(run.config, reports), report.round)
+        if fault:
+            run.display.log(f"round {report.round} is {fault.kind}: {fault.reason}")
+
+
+def save_round_lora(session: Session, round: int) -> None:
+    """Write the policy's LoRA as that of a round, in the main process. Whole models are kept only in checkpoints."""
+    run = session.run
+    if not session.is_main or run.config.adapter.method == "full":
+        return
+    meta = {"round": round, "fingerprint": run.policy.fingerprint()}
+    with publish_folder(session.paths.round_lora(round), meta=meta) as staging, session.trainer.use_ema():
+        run.policy.save(staging, build_provenance(run.config, run.data, run.initial_tags))
+        for file in staging.rglob("*.safetensors"):
+            sort_header(file)
+
+
+def republish_round(session: Session, report: RoundReport, earlier: Sequence[RoundReport]) -> None:
+    """Replace the metrics and the checkpoint of the last round. All processes must call this.
+
+    Args:
+        session: the run in progress.
+        report: the new report of the last round.
+        earlier: the reports of the base model and of all earlier rounds.
+    """
+    session.wait_for_everyone()  # the others may still be reading the checkpoint
+    if session.is_main:
+        session.check_lock()
+        lines = session.paths.metrics.read_bytes().splitlines(keepends=True)
+        write_file(session.paths.metrics, b"".join(lines[:-1]))
+        append_metrics(session.paths.metrics, report)
+    save_checkpoint(session, report.round, 0, [*earlier, report])
+    session.wait_for_everyone()  # the others read the checkpoint next
+
+
+def display_round(run: Run, report: RoundReport, earlier: Sequence[RoundReport] = ()) -> None:
+    """Show the result of a round, and warn the first time that most held-out texts are truncated."""
+    run.display.on_round_end(report)
+    fraction = _get_truncated_fraction(report)
+    max_earlier_fraction = max((_get_truncated_fraction(previous) for previous in earlier), default=0.0)
+    has_warned = max_earlier_fraction > MAX_TRUNCATED_FRACTION
+    if fraction > MAX_TRUNCATED_FRACTION and not has_warned:
+        run.display.log(
+            f"{fraction:.0%} of the texts were truncated at {run.config.sampling.max_new_tokens} tokens, so rewards "
+            f"score incomplete texts: set {format_settings(suggest_longer_texts(run.config))}, or ask for shorter texts"
+        )
+
+
+def _get_truncated_fraction(report: RoundReport) -> float:
+    metrics_by_scale = [evaluation.metrics for evaluation in report.evaluations]
+    return max((metrics[TRUNCATED].mean for metrics in metrics_by_scale if TRUNCATED in metrics), default=0.0)
+
+
+def _log_to_tracker(tracker: Tracker, report: RoundReport, evaluation_store: SampleStore) -> None:
+    """Log the metrics of a round, and one image for each of the first `MAX_TRACKED_PROMPTS` held-out prompts."""
+    samples_by_prompt: dict[str, Sample] = {}
+    if report.evaluations:
+        for sample in evaluation_store.list_samples(report.round):
+            if len(samples_by_prompt) < MAX_TRACKED_PROMPTS and sample.image is not None:
+                samples_by_prompt.setdefault(sample.prompt.id, sample)
+    tracker.log(report.round, flatten_metrics(report), list(samples_by_prompt.values()))
+
+
+# -- at the end of a run ----------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def export_if_sampling_fails(session: Session, reports: Sequence[RoundReport]) -> Iterator[None]:
+    """Context manager that exports the best round so far if the model generates NaN, as a resume would fail too."""
+    try:
+        yield
+    except SamplingError as error:
+        if not any(report.evaluations for report in reports[1:]):
+            raise
+        result = finish_run(session, reports, failed_stage="sample")
+        raise SamplingError(f"{error}. Round {result.exported.round} is exported to {result.lora_path}") from error
+
+
+@contextmanager
+def export_if_evaluation_fails(session: Session, reports: Sequence[RoundReport]) -> Iterator[None]:
+    """Context manager that exports the best round if the last evaluation does not fit, or a reward fails in it."""
+    try:
+        yield
+    except (ConfigError, EndpointError, ScoringError) as error:
+        is_alone = session.run.accelerator.num_processes == 1  # other processes may still be evaluating
+        if not is_alone or not any(report.evaluations for report in reports[1:]):
+            raise
+        result = finish_run(session, reports, failed_stage="evaluate")
+        raise type(error)(
+            f"{error}. Round {result.exported.round} is exported to {result.lora_path}, without the last evaluation"
+        ) from error
+
+
+def finish_run(session: Session, reports: Sequence[RoundReport], *, failed_stage: str | None = None) -> Result:
+    """Load the best round's adapter into the policy, export it, and write the report. All processes must call this.
+
+    Args:
+        session: the run in progress.
+        reports: the reports of the base model and of all finished rounds.
+        failed_stage: the stage whose error ends the run, if any. The manifest of the adapter records it.
+
+    Returns:
+        The result. In the main process, its `notes` list any problems with the export, model card and report.
+    """
+    run = session.run
+    result = _build_result(run, reports)
+    if result.exported.round:  # otherwise no round was evaluated, and the policy keeps its adapter
+        checkpoint = session.checkpoints.load(result.exported.round)
+        run.policy.load_adapter(load_export_adapter(checkpoint))
+    run.policy.gather()
+
+    notes: list[str] = []
+    if session.is_main:
+        session.check_lock()
+        # The folder `lora` comes second, because it marks the run as finished.
+        result = replace(result, comfyui_path=_export_for_comfyui(session, result.exported.round, notes.append))
+        notes += _export_adapter(run, result, session.open_evaluation_store(), failed_stage)
+        with _log_write_errors("the report", notes.append):
+            write_run_report(result, session.store, warn=run.display.log)
+        for note in notes:
+            run.display.log(note)
+    session.wait_for_everyone()
+    return replace(result, comfyui_path=find_comfyui_lora(session.folder), notes=tuple(notes))
+
+
+def _build_result(run: Run, reports: Sequence[RoundReport]) -> Result:
+    result = Result.from_reports(run.config, reports)
+    return replace(result, load_snippet=run.load_snippet, overlap_warning=run.overlap_warning, checks=tuple(run.checks))
+
+
+@contextmanager
+def _log_write_errors(description: str, log: Callable[[str], None]) -> Iterator[None]:
+    """Log and suppress exceptions, so that a failed report or model card does not fail the run."""
+    try:
+        yield
+    except Exception as error:
+        log(f"{description} could not be written: {type(error).__name__}: {truncate(str(error))}")
+
+
+def _export_for_comfyui(session: Session, round: int, warn: Callable[[str], None]) -> Path | None:
+    """Write the policy's LoRA as the run's file for ComfyUI, and return that, or None if there is none."""
+    run = session.run
+    if not run.policy.has_comfyui_format:
+        return None
+    target = session.paths.comfyui_lora
+    previous = find_comfyui_lora(session.folder)
+    written = None
+    with _log_write_errors("the file for ComfyUI", warn):
+        metadata = build_provenance(run.config, run.data, run.initial_tags)
+        metadata |= build_modelspec(run.config, session.open_evaluation_store().list_samples(round))
+        with publish_safetensors(target) as staged:
+            skipped_layers = run.policy.save_for_comfyui(staged, metadata)
+        written = target
+        if skipped_layers:
+            warn(format_skipped_layers(target, skipped_layers))
+    # After a failure, or in a renamed run folder, the file of an earlier round would pass for the result.
+    if previous and not (written and previous.samefile(written)):
+        remove(previous)
+    return written
+
+
+def _export_adapter(run: Run, result: Result, evaluation_store: SampleStore, failed_stage: str | None) -> list[str]:
+    """Write the policy's adapter and its model card to the folder `lora`, and return a note for each problem.
+
+    An export that fails verification is kept. The manifest and the model card then record the mismatch too.
+    """
+    notes = []
+    meta = {"round": result.exported.round, "rounds": result.reports[-1].round, "fingerprint": run.policy.fingerprint()}
+    if result.comfyui_path:
+        meta["comfyui_lora"] = result.comfyui_path.name
+    if failed_stage:
+        meta["failed_stage"] = failed_stage
+    with publish_folder(result.lora_path, meta=meta) as staging:
+        difference = run.policy.export(staging, build_provenance(run.config, run.data, run.initial_tags))
+        if difference:
+            notes.append(
+                f"{format_mismatch_warning(result.lora_path, difference)}. After updating diffusers and peft, "
+                f"{run.resume_hint} writes it again from the checkpoints"
+            )
+            meta["check"] = difference
+        for file in staging.rglob("*.safetensors"):
+            sort_header(file)
+        with _log_write_errors("the model card", notes.append):
+            base_samples = evaluation_store.list_samples(0)
+            aligned_samples = evaluation_store.list_samples(result.exported.round)
+            write_model_card(staging, result, base_samples, aligned_samples, difference=difference)
+    return notes

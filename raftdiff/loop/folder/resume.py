@@ -1,0 +1,409 @@
+"""Start a run, or resume the one in its folder."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from raftdiff.config.loading import (
+    diff_configs,
+    dump_saved_config,
+    is_immutable,
+    load_saved_config,
+)
+from raftdiff.config.open_settings import fill_open_settings, list_default_options
+from raftdiff.config.paths import differs_only_in_paths, list_working_directories, make_paths_absolute
+from raftdiff.core.errors import ChangedRunError, OutageError, PeerError, ResumeError, StorageError, mask_passwords
+from raftdiff.core.layout import RunPaths
+from raftdiff.core.types import StageCost
+from raftdiff.loop.budget import count_rounds_per_checkpoint
+from raftdiff.loop.early_stopping import compute_next_phase, decide
+from raftdiff.loop.evaluation.references import set_baselines
+from raftdiff.loop.run import Display, Run, Session
+from raftdiff.loop.sampling import choose_prompts, count_stored, make_round_jobs
+from raftdiff.loop.trial import probe_servers, run_trial_step
+from raftdiff.runtime.checks import read_checks
+from raftdiff.runtime.distributed import broadcast, check_shared_folder
+from raftdiff.runtime.interrupts import Interrupted
+from raftdiff.storage.checkpoints import Checkpoint
+from raftdiff.storage.files import (
+    check_writable,
+    clean_staging,
+    remove,
+    restore_replaced_folders,
+    wrap_os_errors,
+    write_file,
+)
+from raftdiff.storage.lock import RunLock
+from raftdiff.storage.metrics import parse_metrics
+from raftdiff.storage.remote_copy import RemoteCopy
+from raftdiff.storage.samples import SampleStore, open_baseline_store
+
+from .checkpointing import get_reward_sources, restore_trainer
+from .fingerprints import check_fingerprints, check_rewards_unchanged, compute_fingerprints, may_move, save_fingerprints
+from .initial_lora import keep_initial_lora
+from .kept_samples import discard_old_samples
+
+logger = logging.getLogger(__name__)
+
+
+def check_unused(folder: Path) -> None:
+    """Check that a folder contains no run.
+
+    Raises:
+        ResumeError: it already contains one.
+    """
+    if RunPaths(folder).has_run:
+        raise ResumeError(
+            f"{folder} already contains a run: continue it with `raftdiff resume {folder}`, or choose another --name "
+            "(in Python, pass resume=True or overwrite=True to `align`)"
+        )
+
+
+def discard_run(folder: Path) -> None:
+    """Delete everything in a run folder but its lock. Does nothing if it contains no run.
+
+    Raises:
+        RunLockedError: a process is writing to it.
+        StorageError: it cannot be deleted.
+    """
+    paths = RunPaths(folder)
+    if not paths.has_run:
+        return
+    with RunLock(folder), wrap_os_errors(folder):  # Windows cannot delete the lock while it is held
+        # The settings go last: a new run must not find the samples of one that was half deleted.
+        for path in [*(set(folder.iterdir()) - {paths.lock, paths.config}), paths.config]:
+            remove(path)
+
+
+def start_or_resume(session: Session, *, resume: bool) -> int:
+    """Take a trial step, prepare the run folder, and load the newest checkpoint. All processes must call this.
+
+    Args:
+        session: the run to start.
+        resume: whether to resume the run in the folder. Otherwise, the folder must not contain one.
+
+    Returns:
+        The number of optimizer steps that the next round has already taken.
+
+    Raises:
+        ResumeError: the folder contains a run and `resume` is False, or no run that these settings, prompts,
+            models and rewards can resume.
+        RaftdiffError: the trial step failed, see `run_trial_step`.
+    """
+    run = session.run
+    folder = session.folder
+    _check_folder(session, resume=resume)
+    started = session.paths.has_run
+    if resume and not started:
+        raise ResumeError(f"{folder} contains no run to resume: config.yaml is missing")
+    checkpoint = _find_checkpoint_to_resume(session) if started else None
+    fingerprints = _check_inputs(session, checkpoint, started=started)
+    if checkpoint is None or checkpoint.round < run.config.rounds:
+        probe_servers(run)
+        run_trial_step(run)  # before config.yaml exists, so that a corrected run can start in the same folder
+    provisional = session.checkpoints.load_provisional()
+    costs = [] if checkpoint is None else _read_unreported_costs(session, checkpoint, provisional)
+    session.wait_for_everyone()  # no process writes before all have read
+
+    if session.is_main:
+        with wrap_os_errors(folder):
+            _reset_folder(session, checkpoint, provisional)
+            _save_inputs(run, fingerprints, started=started)
+    session.wait_for_everyone()
+
+    if checkpoint is None:
+        return 0
+    _restore_session(session, checkpoint, costs)
+    return checkpoint.step
+
+
+def _check_folder(session: Session, *, resume: bool) -> None:
+    """Check that the run may write to its folder and its remote copy, and repair what a crash has left half renamed."""
+    folder = session.folder
+    paths = session.paths
+    check_shared_folder(session.run.accelerator, folder.parent)  # a `Run` need not come from `build`
+    check_writable(files=paths.files, folders=paths.folders)
+    if not resume:
+        session.remote_copy.check_new()
+        check_unused(folder)
+    else:
+        session.remote_copy.check_not_ahead()
+        if session.is_main:
+            with wrap_os_errors(folder):
+                restore_replaced_folders(folder)
+    session.wait_for_everyone()  # all processes must find the same checkpoints
+
+
+def _check_inputs(session: Session, checkpoint: Checkpoint | None, *, started: bool) -> dict[str, str]:
+    """Check that the model, data and rewards are those that the run started with, and return their fingerprints."""
+    run = session.run
+    if checkpoint is not None:
+        _check_checkpoint_inputs(run, checkpoint)
+    fingerprints = compute_fingerprints(run)
+    check_fingerprints(session, fingerprints, started=started)
+    # Even a new run of `compare` has the base model's samples and scores, from an earlier one.
+    has_baseline = started or bool(open_baseline_store(session.folder).rounds())
+    if broadcast(run.accelerator, has_baseline):
+        set_baselines(session)
+    check_rewards_unchanged(session)
+    return fingerprints
+
+
+def _save_inputs(run: Run, fingerprints: dict[str, str], *, started: bool) -> None:
+    """Write what the run starts from. config.yaml comes last, because it marks the folder as a run."""
+    paths = run.config.paths
+    save_fingerprints(paths.folder, fingerprints)
+    if not started:
+        write_file(paths.working_directory, os.fsencode(Path.cwd()))
+        remove(paths.initial_lora)  # of a start that was killed
+    keep_initial_lora(run.config)
+    if run.scheduler_config:
+        write_file(paths.scheduler / "scheduler_config.json", run.scheduler_config.encode())
+    if run.vote_model and run.vote_model != paths.reward:
+        for file in run.vote_model.iterdir():  # its manifest reveals an interrupted copy
+            write_file(paths.reward / file.name, file.read_bytes())
+    if run.given_config and not started:
+        write_file(paths.given_config, dump_saved_config(run.given_config, exclude_defaults=True).encode())
+    write_file(paths.config, dump_saved_config(run.config).encode())
+
+
+def _restore_session(session: Session, checkpoint: Checkpoint, costs: list[StageCost]) -> None:
+    """Load the trainer and the checks of a checkpoint, and add the costs that no report has yet."""
+    run = session.run
+    restore_trainer(session, checkpoint)
+    run.checks.extend(read_checks(checkpoint.meta))
+    for cost in costs:
+        # The work is a sum over all processes. Each still needs every stage, because they are summed one by one.
+        session.cost_tracker.add(cost if session.is_main else StageCost(stage=cost.stage, seconds=cost.seconds))
+    position = f"round {checkpoint.round}"
+    if checkpoint.step:
+        position += f" and {checkpoint.step} steps"
+    run.display.log(f"resumed after {position} from {checkpoint.folder}")
+
+
+@contextmanager
+def back_up_run(session: Session) -> Iterator[None]:
+    """Context manager that uploads the run folder to `remote_uri` before and after its block, even if that fails.
+
+    Raises:
+        OutageError: the block has finished, but the object store stayed unreachable.
+    """
+    session.remote_copy.update()  # warns of a URI that is not writable before the first round
+    try:
+        yield
+    except BaseException:
+        with session.stop.deferred():
+            session.remote_copy.update()  # an interrupted run has no time for retries
+        raise
+    try:
+        session.remote_copy.update(required=True)  # no later update makes up for this one
+    except OutageError as error:
+        raise OutageError(f"the LoRA is in {session.paths.lora}, but its copy is incomplete: {error}") from error
+
+
+@contextmanager
+def explain_how_to_resume(run: Run) -> Iterator[None]:
+    """Context manager that adds the command that continues the run to errors after which that helps."""
+    paths = run.config.paths
+    try:
+        yield
+    except Interrupted as interrupt:
+        advice = f"continue with {run.resume_hint}" if paths.has_run else "nothing was written yet"
+        raise Interrupted(interrupt.signum, advice) from None
+    except (OutageError, PeerError) as error:
+        raise type(error)(f"{error}; {_format_resume_advice(run)}") from error
+    except StorageError as error:
+        if error.retry_hint and paths.has_run:  # the same command would now fail, as the folder has a run
+            error.retry_hint = f"continue with {run.resume_hint}"
+        raise
+
+
+def _format_resume_advice(run: Run) -> str:
+    """Return how to resume a run that lost its object store or one of its processes."""
+    config = run.config
+    if not config.paths.has_run:
+        return "run the same command again"
+    advice = f"continue with {run.resume_hint}"
+    if run.accelerator.num_processes > 1:
+        advice += " under the same launcher"
+    if config.remote_uri and not run.has_user_objects:
+        url = RemoteCopy(config.folder, config.remote_uri).remote_uri
+        advice += f", or on new machines with `raftdiff resume {url}`"
+    return advice
+
+
+# -- choosing the checkpoint ------------------------------------------------------------------------------------------
+
+
+def _find_checkpoint_to_resume(session: Session) -> Checkpoint | None:
+    """Find the newest checkpoint that the run can resume from. None means to start from the base model."""
+    run = session.run
+    checkpoint, skip_messages = session.checkpoints.load_latest(skip_provisional=True)
+    _check_settings(run, checkpoint)
+    for message in skip_messages:
+        run.display.log(message)
+
+    if checkpoint is not None and checkpoint.step:
+        reason = _get_reason_to_repeat_round(session, checkpoint)
+        if reason:
+            run.display.log(f"round {checkpoint.round + 1} starts again: {reason}")
+            checkpoint = session.checkpoints.load(checkpoint.round) if checkpoint.round else None
+            skip_messages = []
+
+    # The metrics of round 1 are written just before its checkpoint, so two lines do not imply that one existed.
+    num_reports = _read_bytes_or_empty(session.paths.metrics).count(b"\n")
+    is_past_first_round = num_reports > 2 or any(round > 1 for round in session.store.rounds())
+    if checkpoint is None and (skip_messages or is_past_first_round):
+        raise ResumeError(f"{session.folder}: no checkpoint can be read; start a new run with another --name")
+    return checkpoint
+
+
+def _check_settings(run: Run, checkpoint: Checkpoint | None) -> None:
+    """Log the settings that have changed, and raise ResumeError if one of them is immutable."""
+    folder = run.config.folder
+    # The file in the run folder may have been edited; that of the checkpoint has the settings it was made with.
+    original_path = RunPaths(checkpoint.folder if checkpoint else folder).config
+    differences = _diff_settings(run, original_path)
+    if checkpoint and run.config.rounds < checkpoint.round:
+        raise ResumeError(f"{folder} has finished {checkpoint.round} rounds: resume it with at least as many --rounds")
+
+    changes = {key: f"{key}: {old!r} -> {new!r}" for key, (old, new) in differences.items()}
+    allowed = {key for key in changes if differs_only_in_paths(key, *differences[key]) and may_move(run.config, key)}
+    if "sampling.samples_per_prompt" in changes:
+        allowed.add("algorithm.options.keep")  # it counts among these samples
+    if run.config.evaluation.other_prompts == []:
+        allowed.add("evaluation.other_prompts")  # so that a run can finish if a reward cannot take them
+    forbidden = [change for key, change in changes.items() if is_immutable(key) and key not in allowed]
+    if forbidden:
+        raise ChangedRunError(f"{folder} was started with different settings ({'; '.join(forbidden)}): restore them")
+    for change in changes.values():
+        run.display.log(mask_passwords(f"resuming with {change}"))
+
+
+def _diff_settings(run: Run, original_path: Path) -> dict[str, tuple[object, object]]:
+    """Call `diff_configs`, but ignore that the folder has moved, and paths that name the same file in another way."""
+    defaults = list_default_options(type(run.algorithm))  # the algorithm may have gained options since the run began
+    config = fill_open_settings(run.config, defaults)
+    original = fill_open_settings(load_saved_config(original_path), defaults)
+    directories = list_working_directories(config.folder, original)
+    original = original.model_copy(update={"output": config.output, "name": config.name})
+    changed = diff_configs(make_paths_absolute(original, directories), make_paths_absolute(config, [Path.cwd()]))
+    return {key: change for key, change in diff_configs(original, config).items() if key in changed}
+
+
+def _get_reason_to_repeat_round(session: Session, checkpoint: Checkpoint) -> str | None:
+    """Return why a round that was interrupted during training must start again, or None if it can resume.
+
+    It must if it needs samples from the model before the round, which is no longer available.
+    """
+    run = session.run
+    if "sampling.samples_per_prompt" in _diff_settings(run, RunPaths(checkpoint.folder).config):
+        return "sampling.samples_per_prompt has changed"
+    reports = parse_metrics(checkpoint.file(session.paths.metrics.name), session.paths.metrics)
+    phase = compute_next_phase(run, reports, decide(run.config, reports))
+    if phase.improve:  # the samples are from an earlier round, so repeating this one would not bring them back
+        return None
+
+    round = phase.sampled_round
+    if run.writer is not None and not session.paths.round_prompts(round).exists():
+        return "its prompts are missing"
+    prompts = choose_prompts(session, round, reports) if run.algorithm.samples else []
+    jobs = make_round_jobs(run.config, prompts, round)
+    if count_stored(jobs, session.store, round, run.accelerator) < len(jobs):
+        return "some of its samples are corrupt or missing"
+    return None
+
+
+def _read_unreported_costs(session: Session, checkpoint: Checkpoint, provisional: Checkpoint | None) -> list[StageCost]:
+    """Return the costs of the work on the next round that is not repeated after resuming from `checkpoint`."""
+    if checkpoint.step:
+        return [StageCost(**values) for values in checkpoint.meta.get("costs", ())]
+    if provisional is None or provisional.round != checkpoint.round + 1:
+        return []
+    reports = parse_metrics(provisional.file(session.paths.metrics.name), session.paths.metrics)
+    return [cost for cost in reports[-1].costs if cost.stage in ("sample", "score")]
+
+
+def _check_checkpoint_inputs(run: Run, checkpoint: Checkpoint) -> None:
+    """Raise ResumeError if the base model or the data changed, and warn if the source of a reward did."""
+    fingerprint = run.policy.fingerprint()
+    if checkpoint.meta["fingerprint"] != fingerprint:
+        raise ChangedRunError(
+            f"{checkpoint.folder} was made from another base model or adapter.init_from "
+            f"({checkpoint.meta['fingerprint']}, here {fingerprint}); if the model has changed on the Hub, set "
+            "model.revision in config.yaml to its earlier commit, which `hf cache ls --revisions` shows"
+        )
+    if checkpoint.meta["data"] != run.data_fingerprint:
+        sections = (run.config.references, run.config.data)
+        data_path = " or ".join(dict.fromkeys(section.path for section in sections if section and section.path))
+        raise ChangedRunError(f"the data in {data_path} changed since {checkpoint.folder} was written: restore them")
+    for name, source in get_reward_sources(run).items():
+        saved_source = checkpoint.meta["rewards"].get(name, source)
+        if saved_source != source and not _is_same_path(saved_source, source):
+            logger.warning("the reward %s was %s and is now %s: its scores may differ", name, saved_source, source)
+
+
+def _is_same_path(saved_source: str | None, source: str | None) -> bool:
+    """Return whether two sources differ only in the working directory, which `make_paths_absolute` has prepended."""
+    if saved_source is None or source is None:
+        return False
+    shorter, longer = sorted((Path(saved_source), Path(source)), key=lambda path: len(path.parts))
+    return longer.is_absolute() and longer.parts[-len(shorter.parts) :] == shorter.parts
+
+
+# -- resetting the run folder to the checkpoint -----------------------------------------------------------------------
+
+
+def _reset_folder(session: Session, checkpoint: Checkpoint | None, provisional: Checkpoint | None) -> None:
+    """Discard the samples that are no longer kept, and the work after the checkpoint that must be repeated."""
+    metrics_path = session.paths.metrics
+    clean_staging(session.folder)
+    if checkpoint:  # before anything is written: `keep_samples` may have changed because the disk is full
+        discard_old_samples(session, parse_metrics(checkpoint.file(metrics_path.name), metrics_path))
+    _discard_later_samples(session.run, session.store, checkpoint)
+    if provisional is not None:
+        remove(provisional.folder)
+    _restore_metrics(metrics_path, checkpoint, session.run.display)
+
+
+def _read_bytes_or_empty(path: Path) -> bytes:
+    return path.read_bytes() if path.is_file() else b""
+
+
+def _restore_metrics(metrics_path: Path, checkpoint: Checkpoint | None, display: Display) -> None:
+    """Reset metrics.jsonl to its content at the checkpoint, because it decides which round is exported.
+
+    Without a checkpoint, the file is emptied, and the base model is evaluated again from its stored samples.
+    """
+    current = _read_bytes_or_empty(metrics_path)
+    saved = checkpoint.file(metrics_path.name) if checkpoint else b""
+    if not current.startswith(saved):
+        display.log(f"{metrics_path} was changed or truncated; it is restored from the newest checkpoint")
+    if current != saved:
+        write_file(metrics_path, saved)
+
+
+def _discard_later_samples(run: Run, store: SampleStore, checkpoint: Checkpoint | None) -> None:
+    """Discard the samples and evaluations of the rounds after a checkpoint, or after the base model.
+
+    The training samples up to the next checkpoint stay, because training on them again leads to the same models. With
+    other settings it may not, so only those of the next round stay.
+    """
+    round = checkpoint.round if checkpoint else 0
+    is_unchanged = checkpoint is not None and not _diff_settings(run, RunPaths(checkpoint.folder).config)
+    num_kept_rounds = count_rounds_per_checkpoint(run.config, run.algorithm) if is_unchanged else 1
+    _discard_rounds_after(store, round + num_kept_rounds)
+    _discard_rounds_after(SampleStore(store.paths.without_trigger), round)
+    for folder in [store.paths.folder, *store.paths.final.glob("*")]:
+        for evaluation_folder in RunPaths(folder).list_evaluations():
+            _discard_rounds_after(SampleStore(evaluation_folder), round)
+
+
+def _discard_rounds_after(store: SampleStore, last_round: int) -> None:
+    for round in store.rounds():
+        if round > last_round:
+            store.discard_round(round)

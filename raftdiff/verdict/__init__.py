@@ -1,0 +1,1 @@
+"""Judging a model from its evaluations: gains, faults, and the verdict, as pure functions."""

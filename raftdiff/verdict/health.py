@@ -1,0 +1,144 @@
+"""Check a model's held-out samples against the base model's, without a reward: did they change, and are they sound?"""
+
+from __future__ import annotations
+
+import math
+
+import scipy
+
+from raftdiff.core.types import Evaluation
+from raftdiff.functional.intervals import CONFIDENCE_LEVEL, MIN_COUNT
+
+from .evaluation import (
+    BASE_DISTANCE,
+    BLANK,
+    DUPLICATES,
+    ENTROPY,
+    PREDICTION_NORM,
+    PROMPT_DISTANCE,
+    REPETITION,
+    SEED_DISTANCE,
+    TRUNCATED,
+    count_samples,
+    get_mean,
+)
+
+# By how much a fraction may exceed the base model's
+MAX_UNSCORED_RISE = 0.1
+MAX_BLANK_RISE = 0.1
+MAX_TRUNCATED_RISE = 0.25
+MAX_REPETITION_RISE = 0.25
+MIN_FINISHED_RATIO = 0.25  # texts that end within the token limit, over the base model's
+# Learning lowers the entropy, and gibberish raises it (benchmarks/log.md, "attempts to fool the verdict").
+MAX_ENTROPY_RISE = 1.0  # nats per token
+# The prediction norm over the base model's. These limits are chosen, not tuned.
+HIGH_NORM_RATIO = 1.1
+MAX_NORM_RATIO = 1.3
+STRONG_PROMPT_EFFECT = 0.4  # in Jaccard distance. Translations have about 0.6, and free continuations 0
+MIN_COUNT_FOR_PROMPT_EFFECT = 24  # samples
+MANY_ANSWERS = 7  # more count as no more diverse. Half of it lies between three stock answers and a choice of four
+
+
+def compute_change(evaluation: Evaluation, base: Evaluation) -> float:
+    """Return the distance of the samples from the base model's, over that between two seeds. NaN if not recorded.
+
+    Without two seeds that differ, the unit is the distance between two prompts.
+    """
+    distance = evaluation.statistics.get(BASE_DISTANCE, math.nan)
+    if distance == 0:
+        return 0.0
+    return _divide(distance, base.statistics.get(SEED_DISTANCE) or base.statistics.get(PROMPT_DISTANCE, math.nan))
+
+
+def compute_diversity_ratio(evaluation: Evaluation, base: Evaluation) -> float:
+    """Return the fraction of the base model's diversity that is left, across prompts or within them if that is less.
+
+    The texts of one prompt do not count, because many tasks have one right answer. If prompts largely determine the
+    base model's texts, the diversity that is due to the prompts must remain too. It is 1 if nothing is measured.
+    """
+    ratios = []
+    if count_samples(evaluation) >= MIN_COUNT:  # the distance of a few pairs halves by chance
+        distance, base_distance = (side.statistics.get(PROMPT_DISTANCE, math.nan) for side in (evaluation, base))
+        ratios.append(_divide(distance, base_distance))
+        ratios.append(_count_answers(evaluation) / _count_answers(base))
+    if evaluation.modality == "image":
+        ratios.append(_divide(get_mean(evaluation, "diversity"), get_mean(base, "diversity")))
+    elif count_samples(base) >= MIN_COUNT_FOR_PROMPT_EFFECT and _compute_prompt_effect(base) >= STRONG_PROMPT_EFFECT:
+        ratios.append(_compute_prompt_effect(evaluation) / _compute_prompt_effect(base))
+    return min((ratio for ratio in ratios if not math.isnan(ratio)), default=1.0)
+
+
+def _compute_prompt_effect(evaluation: Evaluation) -> float:
+    """Return by how much samples of two prompts differ more than those of one. 0 with one seed or one prompt."""
+    prompt_distance = evaluation.statistics.get(PROMPT_DISTANCE, 0.0)
+    return max(0.0, prompt_distance - evaluation.statistics.get(SEED_DISTANCE, prompt_distance))
+
+
+def _count_answers(evaluation: Evaluation) -> float:
+    """Return the effective number of texts that all prompts share (the inverse Simpson index). NaN for images."""
+    duplicates = evaluation.statistics.get(DUPLICATES, math.nan)
+    return MANY_ANSWERS if duplicates < 1 / MANY_ANSWERS else 1 / duplicates
+
+
+def compute_norm_ratio(evaluation: Evaluation, base: Evaluation) -> float:
+    """Return the prediction norm over the base model's. NaN for texts."""
+    return _divide(get_mean(evaluation, PREDICTION_NORM), get_mean(base, PREDICTION_NORM))
+
+
+def list_defects(evaluation: Evaluation, base: Evaluation) -> list[str]:
+    """Describe each measure of health that is much worse than the base model's, as a clause for the user."""
+    total = count_samples(evaluation)
+    defects = []
+    if _has_risen(evaluation.failed, base.failed, total, MAX_UNSCORED_RISE):
+        defects.append(f"{evaluation.failed} of {total} samples are invalid or unscored (base model: {base.failed})")
+
+    blank = int(evaluation.statistics.get(BLANK, 0))
+    base_blank = int(base.statistics.get(BLANK, 0))
+    if _has_risen(blank, base_blank, total, MAX_BLANK_RISE):
+        defects.append(f"{blank} of {total} images are blank (base model: {base_blank})")
+
+    # Many rewards favor longer texts, so only a model that hardly ends any is broken.
+    num_finished, base_finished = (total - _count_truncated(side) for side in (evaluation, base))
+    truncation = describe_truncation(evaluation, base)
+    if truncation and num_finished < MIN_FINISHED_RATIO * base_finished:
+        defects.append(truncation)
+
+    repetition, base_repetition = (side.statistics.get(REPETITION, math.nan) for side in (evaluation, base))
+    if total >= MIN_COUNT and repetition - base_repetition > MAX_REPETITION_RISE:
+        defects.append(f"texts repeat {repetition:.0%} of their word pairs (base model: {base_repetition:.0%})")
+
+    entropy, base_entropy = (side.statistics.get(ENTROPY, math.nan) for side in (evaluation, base))
+    if total >= MIN_COUNT and entropy - base_entropy > MAX_ENTROPY_RISE:
+        defects.append(
+            f"texts are incoherent, at an entropy of {entropy:.1f} per token (base model: {base_entropy:.1f})"
+        )
+
+    norm_ratio = compute_norm_ratio(evaluation, base)
+    if norm_ratio >= MAX_NORM_RATIO:
+        defects.append(f"the prediction norm is {norm_ratio:.2f} times the base model's")
+    return defects
+
+
+def describe_truncation(evaluation: Evaluation, base: Evaluation) -> str | None:
+    """Return a clause for the user if far more texts reach the token limit than the base model's."""
+    total = count_samples(evaluation)
+    truncated, base_truncated = _count_truncated(evaluation), _count_truncated(base)
+    if not _has_risen(truncated, base_truncated, total, MAX_TRUNCATED_RISE):
+        return None
+    return f"{truncated} of {total} texts are truncated (base model: {base_truncated})"
+
+
+def _count_truncated(evaluation: Evaluation) -> int:
+    return int(sum(evaluation.per_sample.get(TRUNCATED, ())))
+
+
+def _has_risen(count: int, base_count: int, total: int, max_rise: float) -> bool:
+    """Return whether a count has risen by the fraction `max_rise` of the samples, and by more than chance."""
+    if count - base_count <= max_rise * total:
+        return False
+    table = [[count, total - count], [base_count, total - base_count]]
+    return bool(scipy.stats.fisher_exact(table, alternative="greater").pvalue < 1 - CONFIDENCE_LEVEL)
+
+
+def _divide(value: float, unit: float) -> float:
+    return value / unit if unit else math.nan

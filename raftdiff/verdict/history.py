@@ -1,0 +1,203 @@
+"""The evaluations of a run, and comparisons between them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Literal
+
+import numpy as np
+
+from raftdiff.config.recipes import DEFAULTS
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.errors import DataError
+from raftdiff.core.types import Evaluation, Interval, PairedEvaluation, RoundReport
+from raftdiff.functional.intervals import bonferroni_level, difference_interval, gain_interval
+from raftdiff.functional.objectives import compute_scale
+
+from .evaluation import HELD_OUT_PAIRS, count_samples, get_mean
+
+SMALL_EFFECT = 0.2  # in stds. The least change that matters
+PAIR_STD = 0.5  # of the outcome of a held-out pair under the base model
+
+Trend = Literal["rises", "stalls", "falls"]
+
+
+def list_ancestors(reports: Sequence[RoundReport]) -> list[RoundReport]:
+    """Return the reports without those of the rounds that a later one has undone by going back."""
+    ancestors: list[RoundReport] = []
+    for report in reports:
+        while ancestors and ancestors[-1].round >= report.round - report.phase.undone_rounds:
+            ancestors.pop()
+        ancestors.append(report)
+    return ancestors
+
+
+@dataclass(frozen=True, kw_only=True)
+class History:
+    """The evaluations of a run at one guidance scale."""
+
+    config: RunConfig
+    evaluations: dict[int, Evaluation]
+    """By round, in order. Round 0 is the base model."""
+    seeds_per_prompt: int
+    num_candidates: int = 1
+    """The number of rounds that were evaluated on these samples, if `evaluations` has only the best of them."""
+    reports: Sequence[RoundReport] = ()
+    """The reports that they come from, which also say how the rounds were trained."""
+
+    @classmethod
+    def from_reports(cls, config: RunConfig, reports: Sequence[RoundReport]) -> History:
+        """Collect the interim evaluations of a run at its first scale. At least the base model must have one."""
+        evaluations = {report.round: report.evaluations[0] for report in reports if report.evaluations}
+        seeds_per_prompt = config.evaluation.seeds_per_prompt
+        return cls(config=config, evaluations=evaluations, seeds_per_prompt=seeds_per_prompt, reports=reports)
+
+    @classmethod
+    def from_pair(cls, config: RunConfig, pair: PairedEvaluation, scale_index: int = 0) -> History:
+        """Return a history of only the base model and one round."""
+        return cls(
+            config=config,
+            evaluations={0: pair.base[scale_index], pair.round: pair.aligned[scale_index]},
+            seeds_per_prompt=pair.seeds_per_prompt,
+            num_candidates=pair.num_candidates,
+        )
+
+    def until(self, round: int) -> History:
+        """Return the history that has led to the model of a round, without later rounds and undone ones."""
+        ancestors = list_ancestors([report for report in self.reports if report.round <= round])
+        excluded = {report.round for report in self.reports} - {report.round for report in ancestors}
+        evaluations = {key: value for key, value in self.evaluations.items() if key not in excluded}
+        return replace(self, evaluations=evaluations, reports=ancestors)
+
+    @property
+    def base(self) -> Evaluation:
+        """The evaluation of the base model."""
+        return self.evaluations[0]
+
+    @property
+    def rounds(self) -> list[int]:
+        """The evaluated rounds, without the base model."""
+        return list(self.evaluations)[1:]
+
+    @property
+    def num_prompts(self) -> int:
+        """The number of prompts in each evaluation."""
+        return count_samples(self.base) // self.seeds_per_prompt
+
+    @property
+    def useful_gain(self) -> float:
+        """The least gain that matters, in the unit of the objective."""
+        return SMALL_EFFECT * (PAIR_STD if self.objective == HELD_OUT_PAIRS else self.compute_base_std("reward"))
+
+    def compute_base_std(self, name: str) -> float:
+        """Return the std of a reward among the base model's samples, without its outliers."""
+        return compute_scale(self.base.per_sample[name]).deviation
+
+    @property
+    def objective(self) -> str | None:
+        """The metric that should improve: the combined reward, or else the accuracy on held-out pairs, if any."""
+        return next((name for name in ("reward", HELD_OUT_PAIRS) if name in self.base.metrics), None)
+
+    @property
+    def rewards(self) -> list[str]:
+        """The names of the rewards that have a weight or judge the model."""
+        return [name for name in (*self.config.trained_rewards, *self.base.judges) if name in self.base.per_sample]
+
+    @property
+    def min_diversity(self) -> float:
+        """The fraction of the base model's diversity below which a model has collapsed."""
+        setting = self.config.evaluation.min_diversity
+        return DEFAULTS["evaluation.min_diversity"] if setting is None else setting
+
+    def get_mean(self, name: str | None, round: int) -> float:
+        """Return the mean of a metric in a round, or -inf if it has none, so that the round is never the best."""
+        mean = get_mean(self.evaluations[round], name) if name else math.nan
+        return -math.inf if math.isnan(mean) else mean
+
+    def compare(self, name: str | None, round: int, reference: int = 0, *, num_metrics: int = 1) -> Interval:
+        """Compute the gain of a round over another, with an interval that holds for all rounds simultaneously.
+
+        Args:
+            name: the metric.
+            round: the round whose gain is computed.
+            reference: the round to compare it with.
+            num_metrics: the number of metrics whose intervals must also hold simultaneously.
+
+        Returns:
+            The gain, which is NaN if either round lacks the metric.
+
+        Raises:
+            DataError: the evaluations differ in their number of samples, or do not have `evaluation.seeds_per_prompt`
+                for each prompt.
+        """
+        level = bonferroni_level(max(len(self.rounds), self.num_candidates) * num_metrics)
+        return self.compare_at_level(name, round, reference, level=level)
+
+    def compare_at_level(self, name: str | None, round: int, reference: int = 0, *, level: float) -> Interval:
+        """Compute the gain of `compare`, with an interval at a given confidence level."""
+        after = self.evaluations[round]
+        before = self.evaluations[reference]
+        if name and name in after.per_sample and name in before.per_sample:
+            if len(after.per_sample[name]) != len(before.per_sample[name]):
+                raise DataError(
+                    f"metrics.jsonl is corrupt: rounds {reference} and {round} have different numbers of scores; "
+                    f"`raftdiff resume {self.config.folder}` restores it from the newest checkpoint"
+                )
+            gain_N = np.subtract(after.per_sample[name], before.per_sample[name])
+            return gain_interval(gain_N, self._label_prompts(len(gain_N)), level=level)
+        if name and name in after.metrics and name in before.metrics:
+            return difference_interval(after.metrics[name], before.metrics[name], level=level)
+        return Interval(mean=math.nan, low=math.nan, high=math.nan, count=0)
+
+    def _label_prompts(self, num_samples: int) -> list[str]:
+        """Return a prompt label for each sample of an evaluation, which is ordered by prompt, then seed."""
+        seeds_per_prompt = self.seeds_per_prompt
+        if num_samples % seeds_per_prompt:
+            raise DataError(
+                f"the rounds were evaluated on {num_samples} samples, which is not a multiple of {seeds_per_prompt}; "
+                "set evaluation.seeds_per_prompt to the value that the run started with"
+            )
+        return [str(index // seeds_per_prompt) for index in range(num_samples)]
+
+    def list_changed_rewards(self, round: int) -> tuple[list[str], list[str]]:
+        """Return the names of the rewards that are significantly better than the base model's, and of worse ones."""
+        risen: list[str] = []
+        fallen: list[str] = []
+        for name in self.rewards:
+            gain = self.compare(name, round)
+            if gain.excludes_zero:
+                is_better = (gain.mean < 0) if name in self.config.penalties else (gain.mean > 0)
+                (risen if is_better else fallen).append(name)
+        return risen, fallen
+
+    def compute_effect_size(self, name: str, round: int, reference: int = 0) -> float:
+        """Return the absolute change of a reward from another round, in the larger of the two models' stds."""
+        sides = [np.array(self.evaluations[key].per_sample[name]) for key in (reference, round)]
+        std = max(float(np.nanstd(value_N)) for value_N in sides)
+        return abs(self.get_mean(name, round) - self.get_mean(name, reference)) / std if std else math.inf
+
+    def compute_trend(self, name: str, patience: int) -> Trend:
+        """Classify the trend of a metric, after at least one round. Changes within its interval do not count.
+
+        Args:
+            name: the metric. For a penalty, lower values count as higher.
+            patience: the number of recent evaluations that are compared with the earlier ones.
+
+        Returns:
+            `falls` if the last evaluation is below the best, `rises` if one of the last `patience` evaluations is above
+            all earlier ones, and otherwise `stalls`.
+        """
+        means, half_width = self._get_curve(name)
+        if means[-1] < max(means) - half_width:
+            return "falls"
+        num_recent = min(patience, len(self.rounds))
+        return "rises" if max(means[-num_recent:]) - max(means[:-num_recent]) > half_width else "stalls"
+
+    def _get_curve(self, name: str) -> tuple[list[float], float]:
+        """Return the means of a metric, signed so that higher is better, and the half-width of its last gain."""
+        sign = -1 if name in self.config.penalties else 1
+        means = [sign * get_mean(evaluation, name) for evaluation in self.evaluations.values()]
+        gain = self.evaluations[self.rounds[-1]].gains.get(name)
+        return means, (gain.high - gain.low) / 2 if gain else math.nan

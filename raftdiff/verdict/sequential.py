@@ -1,0 +1,90 @@
+"""How many seeds the final evaluation takes (docs/troubleshooting.md#the-final-evaluation).
+
+It is a group sequential test with the Haybittle-Peto boundary (Haybittle, 1971; Peto et al., 1976). An early look ends
+it only on overwhelming evidence, so that the last look can use the usual 95% interval.
+"""
+
+from __future__ import annotations
+
+import math
+
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.types import FinalPart, PairedEvaluation
+from raftdiff.functional.intervals import MIN_COUNT
+
+from .faults import find_sample_fault
+from .history import SMALL_EFFECT, History
+
+EARLY_LEVEL = 0.998  # of the interval that ends the test before its last look
+MAX_SEED_FACTOR = 3.5  # 7 seeds of 48 prompts find a useful gain in 4 of 5 runs (docs/results.md#error-rates)
+OTHER_PROMPT_SEEDS = 2  # at the first look, at most
+MIN_OTHER_PROMPTS = 12  # for further looks. Fewer would not show a small loss with any number of seeds
+
+
+def count_observations(num_prompts: int, seeds_per_prompt: int) -> int:
+    """Count the independent observations of an evaluation: its prompts, or the seeds of the only one."""
+    return seeds_per_prompt if num_prompts == 1 else num_prompts
+
+
+def list_looks(config: RunConfig, num_prompts: int) -> list[int]:
+    """Return the seeds for each prompt at each look, such as [2, 4, 7]. Empty if no seeds could show a gain."""
+    num_seeds = config.evaluation.seeds_per_prompt
+    max_seeds = config.evaluation.max_final_seeds
+    if max_seeds == 0 or not config.trained_rewards or count_observations(num_prompts, num_seeds) < MIN_COUNT:
+        return []
+    return _double_until(num_seeds, max_seeds or math.ceil(MAX_SEED_FACTOR * num_seeds))
+
+
+def list_other_looks(config: RunConfig, num_prompts: int) -> list[int]:
+    """Return the same for `evaluation.other_prompts`. There is at least one look."""
+    num_seeds = min(config.evaluation.seeds_per_prompt, OTHER_PROMPT_SEEDS)
+    max_seeds = config.evaluation.max_final_seeds
+    if max_seeds == 0 or num_prompts < MIN_OTHER_PROMPTS:
+        return [num_seeds]
+    return _double_until(num_seeds, math.ceil(min(max_seeds or math.inf, MAX_SEED_FACTOR * num_seeds)))
+
+
+def _double_until(num_seeds: int, max_seeds: int) -> list[int]:
+    looks = []
+    while num_seeds < max_seeds:
+        looks.append(num_seeds)
+        num_seeds *= 2
+    return [*looks, max_seeds]
+
+
+def needs_fresh_seeds(config: RunConfig, num_prompts: int, num_candidates: int) -> bool:
+    """Return whether the first look needs its own samples.
+
+    An interim evaluation serves as that look if it took all `num_prompts`, and had no choice among several rounds.
+    """
+    is_partial = (config.evaluation.num_interim_prompts or num_prompts) < num_prompts
+    return bool(list_looks(config, num_prompts)) and (num_candidates > 1 or is_partial)
+
+
+def choose_next_look(config: RunConfig, part: FinalPart, latest: PairedEvaluation) -> int | None:
+    """Return the seeds for each prompt at the look after `latest`, or None if this part has ended."""
+    evidence = History.from_pair(config, latest)
+    if part == "full-size" or find_sample_fault(evidence, latest.round):
+        return None
+    if part == "held-out":
+        looks = list_looks(config, evidence.num_prompts)
+        is_open = bool(looks) and _is_gain_open(evidence, latest.round)
+    else:
+        looks = list_other_looks(config, evidence.num_prompts)
+        is_open = any(_is_loss_open(evidence, latest.round, name) for name in evidence.rewards)
+    later_looks = [num_seeds for num_seeds in looks if num_seeds > latest.seeds_per_prompt]
+    return later_looks[0] if is_open and later_looks else None
+
+
+def _is_gain_open(evidence: History, round: int) -> bool:
+    """Return whether the objective may have no gain, and may have a useful one."""
+    gain = evidence.compare_at_level("reward", round, level=EARLY_LEVEL)
+    return gain.low <= 0 and gain.high >= evidence.useful_gain
+
+
+def _is_loss_open(evidence: History, round: int, name: str) -> bool:
+    """Return whether a reward is worse on average, which may be chance, and may be a loss that matters."""
+    gain = evidence.compare_at_level(name, round, level=EARLY_LEVEL)
+    is_penalty = name in evidence.config.penalties
+    mean_loss, max_loss = (gain.mean, gain.high) if is_penalty else (-gain.mean, -gain.low)
+    return mean_loss > 0 and not gain.excludes_zero and max_loss >= SMALL_EFFECT * evidence.compute_base_std(name)

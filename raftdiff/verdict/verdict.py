@@ -1,0 +1,542 @@
+"""The verdict on a model (docs/troubleshooting.md#verdicts).
+
+A verdict answers four questions: did the outputs change, is the model broken, did the objective improve, and what got
+worse? The answers come from the final evaluation, called `evidence` here. The advice also reads the `history` of the
+run's interim evaluations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Literal, NamedTuple
+
+from raftdiff.config.schema import PREFERENCE_REWARD, RunConfig
+from raftdiff.core.types import BlindTest, Evaluation, FinalPart, Interval, PairedEvaluation, RoundReport
+from raftdiff.functional.intervals import MIN_COUNT
+
+from .advice import (
+    format_settings,
+    suggest_accepting_losses,
+    suggest_longer_texts,
+    suggest_more_training,
+    suggest_smaller_steps,
+    suggest_training_size,
+)
+from .evaluation import HELD_OUT_PAIRS
+from .faults import Fault, choose_export_round, find_fault, find_large_loss, find_sample_fault, has_changed
+from .health import (
+    HIGH_NORM_RATIO,
+    compute_change,
+    compute_diversity_ratio,
+    compute_norm_ratio,
+    describe_truncation,
+    list_defects,
+)
+from .history import SMALL_EFFECT, History
+
+GOOD_COUNT = 48  # of evaluation prompts, seeds or pairs (docs/results.md#error-rates)
+MAX_EVAL_FRACTION = 0.5  # of the pairs; advice holds out no more
+
+Kind = Literal["unchanged", "broken", "collapsed", "over-optimized", "inconclusive", "unimproved", "healthy"]
+SEVERITY: dict[Kind, int] = {
+    "healthy": 0,
+    "inconclusive": 1,
+    "unimproved": 2,
+    "unchanged": 2,
+    "over-optimized": 3,
+    "collapsed": 4,
+    "broken": 5,
+}
+"""The most severe finding among the evaluations of a model is its verdict."""
+RECOMMENDATIONS: dict[Kind, str] = {
+    "healthy": "Use {model}",
+    "inconclusive": "Judge {model} yourself, because the scores cannot tell yet",
+    "unimproved": "There is no reason to use {model}, because it has no useful gain overall",
+    "unchanged": "There is no reason to use {model}, because it changes almost nothing",
+    "over-optimized": "Do not use {model}, because it gained in one reward at the cost of another",
+    "collapsed": "Do not use {model}, because its samples are too much alike",
+    "broken": "Do not use {model}, because its samples are broken",
+}
+TRADE_OFF = "Use {model} if you accept the trade-off"
+WORSE_OVERALL = "Do not use {model}, because it is worse overall"
+WON_BLIND_TEST = "Use {model}, because you preferred it in blind votes"
+LOST_BLIND_TEST = "Do not use {model}, because it lost your blind votes"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Verdict:
+    """What the evaluations of a run say about the model of one round.
+
+    Verdict(kind="unimproved", round=3, message="Unimproved: the reward of round 3 ...", advice="Train on more ...")
+    """
+
+    kind: Kind
+    """Only a `healthy` model has changed, has no fault, and is significantly better than the base model."""
+    round: int
+    """The round of the model. 0 if only the base model has been evaluated."""
+    summary: str = ""
+    """One plain sentence: whether to use the model, what got better or worse, and which trained reward did not move."""
+    message: str
+    """The findings, in a few sentences for the user."""
+    advice: str = ""
+    """What to do about them. Empty if nothing is wrong."""
+
+    @property
+    def alarm(self) -> bool:
+        """Whether the model is broken, collapsed or over-optimized."""
+        return self.kind in ("broken", "collapsed", "over-optimized")
+
+
+class Finding(NamedTuple):
+    """What one evaluation says about a model."""
+
+    kind: Kind
+    reason: str
+    """A clause for the user."""
+    advice: str = ""
+    recommendation: str = ""
+    """The start of the summary, if it is not that of `RECOMMENDATIONS`."""
+
+
+def compute_run_verdict(
+    config: RunConfig, reports: Sequence[RoundReport], blind_test: BlindTest | None = None
+) -> Verdict:
+    """Choose the round to export, and judge it.
+
+    Args:
+        config: the settings of the run.
+        reports: the reports of all rounds. At least the base model must have been evaluated.
+        blind_test: see `judge_model`.
+    """
+    history = History.from_reports(config, reports)
+    if not history.rounds:
+        message = "Only the base model has been evaluated so far."
+        return Verdict(kind="inconclusive", round=0, summary="There is no result yet.", message=message)
+    verdict = judge_model(history, collect_evidence(config, reports), blind_test)
+    last_round = history.rounds[-1]
+    last_fault = find_fault(history, last_round)
+    if not last_fault or verdict.round == last_round:
+        return verdict
+    note = f"Round {last_round} is {last_fault.kind}, and was not exported: {last_fault.reason}."
+    advice = f"{verdict.advice} {advise_on_trade(config, last_fault)}".strip()
+    return replace(verdict, message=f"{verdict.message} {note}", advice=verdict.advice if verdict.alarm else advice)
+
+
+def collect_evidence(config: RunConfig, reports: Sequence[RoundReport]) -> dict[FinalPart, PairedEvaluation]:
+    """Return the final evaluation of the round to export. Until it has a part `held-out`, that is the interim one."""
+    history = History.from_reports(config, reports)
+    round = choose_export_round(history)
+    interim = PairedEvaluation(
+        round=round,
+        seeds_per_prompt=history.seeds_per_prompt,
+        base=reports[0].evaluations,
+        aligned=next(report.evaluations for report in reports if report.round == round),
+        num_candidates=max(1, len(history.rounds)),
+    )
+    final = {part: pair for part, pair in reports[-1].final.items() if pair.round == round}
+    return {"held-out": correct_for_choice(config, interim), **final}
+
+
+def correct_for_choice(config: RunConfig, pair: PairedEvaluation) -> PairedEvaluation:
+    """Widen the intervals of the gains, if the samples have chosen their round among several (Bonferroni)."""
+    if pair.num_candidates == 1:
+        return pair
+    evaluations = []
+    for index, evaluation in enumerate(pair.aligned):
+        evidence = History.from_pair(config, pair, index)
+        gains = {}
+        for name, gain in evaluation.gains.items():
+            widened = evidence.compare(name, pair.round)
+            gains[name] = replace(gain, low=widened.low, high=widened.high)
+        evaluations.append(replace(evaluation, gains=gains))
+    return replace(pair, aligned=tuple(evaluations))
+
+
+# ------------------------------------------------------------------------------------------------ the four questions
+
+
+def judge_model(
+    history: History, final: Mapping[FinalPart, PairedEvaluation], blind_test: BlindTest | None = None
+) -> Verdict:
+    """Judge the model of a round at every scale and size, and on all prompts, that it was evaluated on.
+
+    Args:
+        history: the interim evaluations of its run.
+        final: its evaluations. The part `held-out` is required.
+        blind_test: a person's votes. If they are on this round and have an outcome, they decide.
+    """
+    config = history.config
+    round = final["held-out"].round
+    evidence = History.from_pair(config, final["held-out"])
+    if not history.rounds:  # the run was stopped before it evaluated a round
+        history = replace(evidence, reports=history.reports)
+    main = _classify(evidence, round, history)
+    if blind_test and blind_test.round == round:
+        main = _apply_blind_test(main, blind_test, find_fault(evidence, round))
+    findings = [(use, _classify_use(use, round)) for use in _list_other_uses(config, final)]
+    problems = [(use, finding) for use, finding in findings if finding]
+    problems.sort(key=lambda problem: -SEVERITY[problem[1].kind])
+
+    if problems and SEVERITY[problems[0][1].kind] > SEVERITY[main.kind]:
+        use, decisive = problems.pop(0)
+        summary = _summarize(use.evidence, round, decisive, where=f" at {use.name}")
+        sentences = [
+            f"Round {round} is {decisive.kind} at {use.name}: {decisive.reason}.",
+            f"At {use.main_name}, {main.reason}.",
+        ]
+    else:
+        decisive = main
+        summary = _summarize(evidence, round, main)
+        sentences = [f"Round {round} is {main.kind}: {main.reason}."]
+    if main.kind != "unchanged":
+        sentences += _describe_rewards(evidence, round)
+        sentences += _list_cautions(evidence, round, decisive)
+    sentences += [f"At {use.name}, {finding.reason}." for use, finding in problems]
+    if "other-prompts" in final and main.kind != "unchanged":
+        elsewhere = History.from_pair(config, final["other-prompts"])
+        summary += _summarize_other_prompts(elsewhere, round)
+        sentences.append(describe_other_prompts(elsewhere, round))
+    if shortcuts := _list_shortcuts(config, final):
+        sentences.append(f"It was evaluated only with {' and '.join(shortcuts)}.")
+    message = " ".join(sentences)
+    return Verdict(kind=decisive.kind, round=round, summary=f"{summary}.", message=message, advice=decisive.advice)
+
+
+def _summarize(evidence: History, round: int, finding: Finding, where: str = "") -> str:
+    """Return `Verdict.summary` without its period. `where` names the size or scale, unless it is the main one."""
+    config = evidence.config
+    risen, fallen = evidence.list_changed_rewards(round)
+    template = finding.recommendation or RECOMMENDATIONS[finding.kind]
+    model = "this model" if config.adapter.method == "full" else "this LoRA"
+    recommendation = template.format(model=model + where)
+    if finding.kind in ("unchanged", "collapsed", "broken"):  # the rewards say nothing about such samples
+        return recommendation
+
+    unmoved = [name for name in config.trained_rewards if name not in risen + fallen]
+    if finding.kind == "healthy" and not risen and evidence.compare(evidence.objective, round).low > 0:
+        risen = ["the agreement with your pairs" if evidence.objective == HELD_OUT_PAIRS else "the combined reward"]
+    changes = {
+        "fell as intended": [name for name in risen if name in config.penalties],
+        "got better": [name for name in risen if name not in config.penalties],
+        "got worse": fallen,
+        "did not clearly change": unmoved,
+    }
+    clauses = [f"{_join_names(names)} {change}" for change, names in changes.items() if names]
+    return f"{recommendation}: {'; '.join(clauses)}" if clauses else recommendation
+
+
+def _join_names(names: Sequence[str]) -> str:
+    *others, last = names
+    return f"{', '.join(others)} and {last}" if others else last
+
+
+def _classify(evidence: History, round: int, history: History) -> Finding:
+    """Judge a round by its evaluation at the training size and the first guidance scale."""
+    if fault := find_fault(evidence, round):
+        advice = f"Do not use this LoRA. {_advise_on_fault(evidence, round, fault, history)}"
+        return Finding(fault.kind, fault.reason, advice)
+    if not has_changed(evidence, round):
+        change = compute_change(evidence.evaluations[round], evidence.base)
+        reason = f"its samples differ from the base model's by only {change:.0%} of the difference between two seeds"
+        return Finding("unchanged", reason, _advise_on_no_gain(history))
+
+    finding = _classify_gain(evidence, round, history)
+    risen, fallen = evidence.list_changed_rewards(round)
+    if fallen and risen and finding.kind != "healthy":
+        advice = f"It has traded {', '.join(fallen)} for {', '.join(risen)}. {_advise_smaller_steps(history, round)}"
+        return finding._replace(advice=advice)
+    if finding.kind != "healthy":
+        return finding
+    remarks = []
+    if fallen:
+        remarks.append(f"Check in the report that the gain is worth the loss in {', '.join(fallen)}.")
+    if describe_truncation(evidence.evaluations[round], evidence.base):
+        remarks.append(_advise_on_truncation(history))
+    return finding._replace(advice=" ".join(remarks), recommendation=TRADE_OFF if fallen else "")
+
+
+def _classify_gain(evidence: History, round: int, history: History) -> Finding:
+    """Judge the objective of a model that has changed and has no fault."""
+    if evidence.objective is None:
+        advice = "Compare the samples in the report, or add a reward to judge them."
+        return Finding("inconclusive", "no reward or held-out pair measures whether it is better", advice)
+    gain = evidence.compare(evidence.objective, round)
+    reason = _describe_gain(evidence, gain)
+    if gain.high < 0:
+        advice = f"Do not use this LoRA. {_advise_smaller_steps(history, round)}"
+        return Finding("unimproved", f"{reason}, which is significantly worse", advice, WORSE_OVERALL)
+    if (gain.low > 0 or gain.count < MIN_COUNT) and _needs_blind_votes(evidence):
+        advice = "Vote blind on the LoRA and the base model in the Vote tab of `raftdiff app`."
+        return Finding("inconclusive", f"{reason}, but a reward that was fitted to random votes would rise too", advice)
+    if gain.count < MIN_COUNT:
+        advice = f"Compare the samples in the report. {_advise_larger_evaluation(evidence, gain.count)}"
+        return Finding("inconclusive", f"{reason}, but a sample of {gain.count} is too small to tell", advice)
+    if gain.low > 0:
+        return Finding("healthy", f"{reason}, a significant gain")
+    if loss := find_large_loss(evidence, round):
+        advice = f"Do not use this LoRA. {_advise_smaller_steps(history, round)}"
+        return Finding("unimproved", f"{reason}, and {loss.reason}", advice, WORSE_OVERALL)
+    if gain.high >= evidence.useful_gain:
+        advice = _advise_on_open_gain(evidence, history)
+        return Finding("inconclusive", f"{reason}, which may be chance or a useful gain", advice)
+    risen, fallen = evidence.list_changed_rewards(round)
+    if not fallen and any(evidence.compute_effect_size(name, round) >= SMALL_EFFECT for name in risen):
+        advice = f"Check in the report whether the gain in {_join_names(risen)} is what you wanted."
+        return Finding("inconclusive", f"{reason}, so only single rewards have gained", advice)
+    return Finding("unimproved", f"{reason}, which rules out a useful gain so far", _advise_on_no_gain(history))
+
+
+def _apply_blind_test(finding: Finding, test: BlindTest, fault: Fault | None) -> Finding:
+    """Let a person's votes overrule the rewards. Single images do not show a collapse, so such a fault remains."""
+    score = f"it won {test.wins} and lost {test.losses} blind votes"
+    if test.outcome == "open" or finding.kind in ("broken", "collapsed"):
+        return finding._replace(reason=f"{finding.reason}; {score}")
+    if test.outcome == "worse":
+        return Finding("unimproved", score, "Vote on more pairs, and train again.", LOST_BLIND_TEST)
+    return Finding("healthy", f"{score}, although {fault.reason}" if fault else score, "", WON_BLIND_TEST)
+
+
+def _describe_gain(evidence: History, gain: Interval) -> str:
+    if evidence.objective == HELD_OUT_PAIRS:
+        return f"it prefers the chosen sample in {0.5 + gain.mean:.0%} of {gain.count} held-out pairs"
+    return f"its reward differs from the base model's by {gain.mean:+.3g}"
+
+
+def _needs_blind_votes(evidence: History) -> bool:
+    """Return whether the objective includes a model of the run's votes, or a saved head that no judge checks."""
+    config = evidence.config
+    heads = [reward for reward in config.rewards if reward.weight and reward.name == PREFERENCE_REWARD]
+    if not heads or config.model.modality != "image":
+        return False
+    return config.vote_reward in heads or not evidence.base.judges
+
+
+def _describe_rewards(evidence: History, round: int) -> list[str]:
+    risen, fallen = evidence.list_changed_rewards(round)
+    groups = {"Better": risen, "Worse": fallen}
+    return [f"{label}: {_format_changes(evidence, round, names)}." for label, names in groups.items() if names]
+
+
+def _format_changes(evidence: History, round: int, names: Sequence[str]) -> str:
+    return ", ".join(
+        f"{name} ({evidence.get_mean(name, 0):.3g} to {evidence.get_mean(name, round):.3g})" for name in names
+    )
+
+
+def _list_cautions(evidence: History, round: int, finding: Finding) -> list[str]:
+    evaluation = evidence.evaluations[round]
+    cautions = []
+    if finding.kind == "healthy" and finding.recommendation != WON_BLIND_TEST and not evaluation.judges:
+        cautions.append("There is no held-out reward to confirm the gain.")
+    if finding.kind != "broken":
+        cautions += [f"{clause[0].upper()}{clause[1:]}." for clause in _list_symptoms(evaluation, evidence.base)]
+    return cautions
+
+
+def _list_symptoms(evaluation: Evaluation, base: Evaluation) -> list[str]:
+    """Describe each measure of health that is worth a look, as a clause for the user."""
+    symptoms = []
+    if truncation := describe_truncation(evaluation, base):
+        symptoms.append(truncation)
+    norm_ratio = compute_norm_ratio(evaluation, base)
+    if norm_ratio >= HIGH_NORM_RATIO:
+        advice = "check for oversharpened or oversaturated images"
+        symptoms.append(f"the prediction norm is {norm_ratio:.2f} times the base model's, so {advice}")
+    return symptoms
+
+
+# ----------------------------------------------------------------------------------------------- other sizes and scales
+
+
+class Use(NamedTuple):
+    """A size or guidance scale at which a model was evaluated, besides the one that chose its round."""
+
+    name: str
+    main_name: str
+    """The name of the size or scale that chose the round."""
+    evidence: History
+    settings: Mapping[str, object]
+    """The settings that would train at it."""
+    needs_gain: bool
+    """Whether the model is made for it, so that doing no harm is not enough."""
+
+
+def _list_other_uses(config: RunConfig, final: Mapping[FinalPart, PairedEvaluation]) -> list[Use]:
+    uses = []
+    main_scale, *other_scales = (evaluation.guidance_scale for evaluation in final["held-out"].base)
+    for index, scale in enumerate(other_scales, start=1):
+        at_scale = History.from_pair(config, final["held-out"], index)
+        settings = {"sampling.guidance_scale": scale, "evaluation.guidance_scales": f"[{scale:g}]"}
+        uses.append(Use(f"guidance scale {scale:g}", f"guidance scale {main_scale:g}", at_scale, settings, False))
+
+    size = config.evaluation.full_size
+    if size and "full-size" in final:
+        at_size = History.from_pair(config, final["full-size"])
+        name = f"{size.width}x{size.height} pixels"
+        uses.append(Use(name, "the training size", at_size, suggest_training_size(config, size), True))
+    return uses
+
+
+def _classify_use(use: Use, round: int) -> Finding | None:
+    """Judge a round at another size or scale. A `healthy` finding is only a remark, and None means that all is well."""
+    evidence = use.evidence
+    retrain = f"To train for it, start a new run with {format_settings(use.settings)}."
+    rejection = f"Do not use this LoRA at {use.name}. {retrain}"
+    if fault := find_fault(evidence, round):
+        return Finding(fault.kind, fault.reason, rejection)
+
+    kind: Kind = "healthy"
+    advice = ""
+    clauses = []
+    gain = evidence.compare(evidence.objective, round)
+    if gain.high < 0:
+        kind, advice = "unimproved", rejection
+        clauses.append(f"{_describe_gain(evidence, gain)}, which is significantly worse")
+    elif gain.count and not gain.low > 0:
+        clauses.append(f"{_describe_gain(evidence, gain)}, which may be chance")
+        if use.needs_gain and gain.count >= MIN_COUNT:
+            kind = "inconclusive" if gain.high >= evidence.useful_gain else "unimproved"
+            advice = f"Compare the samples at {use.name} in the report. {retrain}"
+    if fallen := evidence.list_changed_rewards(round)[1]:
+        clauses.append(f"it is worse in {_format_changes(evidence, round, fallen)}")
+    clauses += _list_symptoms(evidence.evaluations[round], evidence.base)
+    recommendation = WORSE_OVERALL if gain.high < 0 else ""
+    return Finding(kind, ", and ".join(clauses), advice, recommendation) if clauses else None
+
+
+def _list_shortcuts(config: RunConfig, final: Mapping[FinalPart, PairedEvaluation]) -> list[str]:
+    """Name what made training cheaper, if no evaluation has done without it."""
+    shortcuts = []
+    if quantization := config.model.quantization:
+        shortcuts.append(f"{4 if quantization == 'nf4' else 8}-bit weights (model.quantization: {quantization})")
+    if config.model.vae_tiling:
+        shortcuts.append("images decoded in tiles (model.vae_tiling)")
+    size = config.evaluation.full_size
+    if size and "full-size" not in final:
+        shortcuts.append(f"images of the training size instead of {size.width}x{size.height} pixels")
+    return shortcuts
+
+
+# ------------------------------------------------------------------------------------------------ other prompts
+
+
+def _summarize_other_prompts(evidence: History, round: int) -> str:
+    """Return the end of the summary. A loss here changes no verdict, because a LoRA may be for a special purpose."""
+    if fault := find_sample_fault(evidence, round):
+        return f"; on other kinds of prompts, its samples are {fault.kind}"
+    _, fallen = evidence.list_changed_rewards(round)
+    return f"; on other kinds of prompts, {_join_names(fallen)} got worse" if fallen else ""
+
+
+def describe_other_prompts(evidence: History, round: int) -> str:
+    """Describe the evaluation on `evaluation.other_prompts` in a sentence."""
+    clauses = []
+    if fault := find_sample_fault(evidence, round):
+        clauses.append(fault.reason)
+    if fallen := evidence.list_changed_rewards(round)[1]:
+        clauses.append(f"it is worse in {_format_changes(evidence, round, fallen)}")
+    if not clauses and evidence.rewards:
+        clauses.append(f"no loss in {_join_names(evidence.rewards)} is significant")
+    result = ", and ".join(clauses) or "no reward can judge it, so compare the pairs in the report"
+    return f"On {evidence.num_prompts} prompts of other kinds, {result}."
+
+
+# ------------------------------------------------------------------------------------------------ advice
+
+
+def advise_on_trade(config: RunConfig, fault: Fault) -> str:
+    """Return a sentence on how to accept the losses of an over-optimized model. Empty for other faults."""
+    if not fault.sacrificed:
+        return ""
+    setting = format_settings(suggest_accepting_losses(config, fault.sacrificed))
+    return f"To accept the loss in {_join_names(fault.sacrificed)}, start a new run with {setting}."
+
+
+def _advise_on_fault(evidence: History, round: int, fault: Fault, history: History) -> str:
+    if _has_gained_by_length(evidence, round):
+        return _advise_on_truncation(history)
+    advice = _advise_smaller_steps(history, round)
+    if fault.kind != "collapsed":
+        return f"{advice} {advise_on_trade(history.config, fault)}".strip()
+    ratio = compute_diversity_ratio(evidence.evaluations[round], evidence.base)
+    setting = format_settings({"evaluation.min_diversity": ratio / 2})
+    return f"{advice} If the task has only a few right answers, set {setting} instead."
+
+
+def _advise_smaller_steps(history: History, round: int) -> str:
+    """Advise smaller steps than those of this round, and of any later one with a fault."""
+    last_harm = max([round, *(other for other in history.rounds if find_fault(history, other))])
+    settings = suggest_smaller_steps(history.config, history.until(last_harm).reports)
+    return f"For smaller steps, start a new run with {format_settings(settings)}."
+
+
+def _has_gained_by_length(history: History, round: int) -> bool:
+    """Return whether a round has raised the objective, and truncated texts are its only defect."""
+    evaluation = history.evaluations[round]
+    is_only_truncated = list_defects(evaluation, history.base) == [describe_truncation(evaluation, history.base)]
+    return is_only_truncated and history.compare(history.objective, round).low > 0
+
+
+def _advise_on_truncation(history: History) -> str:
+    setting = format_settings(suggest_longer_texts(history.config))
+    return f"To let its texts end, start a new run with {setting}, or add the reward `length` to keep them short."
+
+
+def _advise_larger_evaluation(evidence: History, count: int) -> str:
+    config = evidence.config
+    if evidence.objective == HELD_OUT_PAIRS:
+        fraction = config.data.eval_fraction if config.data else 0.0
+        if not 0 < fraction < MAX_EVAL_FRACTION:
+            return f"To measure the gain, add pairs to `data.path` until {GOOD_COUNT} are held out."
+        remedy = format_settings({"data.eval_fraction": min(MAX_EVAL_FRACTION, fraction * GOOD_COUNT / max(1, count))})
+    elif evidence.num_prompts == 1:
+        remedy = format_settings({"evaluation.seeds_per_prompt": GOOD_COUNT})
+    else:
+        remedy = f"at least {MIN_COUNT} prompts in `evaluation.prompts`, and better {GOOD_COUNT}"
+    return f"To measure the gain, start a new run with {remedy}."
+
+
+def _advise_on_open_gain(evidence: History, history: History) -> str:
+    if evidence.objective == HELD_OUT_PAIRS:
+        return "Compare the samples in the report, or use more pairs for training and evaluation."
+    command = f"raftdiff evaluate {history.config.folder} --seeds {4 * evidence.seeds_per_prompt}"
+    remedy = _suggest_remedy(history, may_gain=True)
+    return f"Compare the samples in the report, or measure the gain more precisely with `{command}`. {remedy}"
+
+
+def _advise_on_no_gain(history: History) -> str:
+    last_gain = history.compare(history.objective, history.rounds[-1])
+    may_gain = history.objective is not None and 2 * last_gain.high >= history.useful_gain  # in twice the rounds
+    return _suggest_remedy(history, may_gain=may_gain)
+
+
+def _suggest_remedy(history: History, *, may_gain: bool) -> str:
+    """Give advice that fits all rounds, because the best one may have changed least."""
+    config = history.config
+    last_round = history.rounds[-1]
+    faulty_rounds = [round for round in history.rounds if find_fault(history, round)]
+    for round in faulty_rounds:
+        if _has_gained_by_length(history, round):
+            gain = _describe_gain(history, history.compare(history.objective, round))
+            return f"In round {round}, {gain}, but most texts are truncated. {_advise_on_truncation(history)}"
+
+    if faulty_rounds:
+        remedy = f"Some rounds did harm. {_advise_smaller_steps(history, faulty_rounds[-1])}"
+    elif not any(has_changed(history.until(round), round) for round in history.rounds):
+        settings = suggest_more_training(config, history.reports)
+        remedy = f"To change the model more, start a new run with {format_settings(settings)}."
+    elif history.base.is_offline or history.objective != "reward":
+        remedy = "Check that the data is consistent, and use more of it for training and evaluation."
+    elif may_gain:
+        remedy = f"Continue it with `raftdiff resume {config.folder} --rounds {max(config.rounds, 2 * last_round)}`"
+        if config.budget:
+            remedy += f", after setting {format_settings({'budget': 2 * config.budget})} in its config.yaml"
+        remedy = f"A hard task can take thousands of samples. {remedy}."
+    else:
+        setting = format_settings({"sampling.samples_per_prompt": 2 * config.sampling.samples_per_prompt})
+        remedy = (
+            "Check with `raftdiff score` that the reward ranks samples as you would. If it does, start a new run with "
+            f"{setting}."
+        )
+    return f"{remedy} See docs/recipe.md#no-gain."

@@ -1,0 +1,140 @@
+"""How far a round should go, and the learning rate that gets it there, on simulated models."""
+
+from __future__ import annotations
+
+import math
+from statistics import median
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+
+from raftdiff.config.schema import TrainingConfig
+from raftdiff.training.step_size import (
+    MAX_LEARNING_RATE,
+    MAX_SETTLED_GROWTH,
+    DriftController,
+    StepSize,
+    TrainingRound,
+    compute_update_scale,
+)
+
+FULL_ROUND = TrainingRound(number=2, num_examples=32, num_steps=8)
+
+
+def follow(agreements) -> StepSize:
+    step_size = StepSize(TrainingConfig(schedule="agreement", target_drift=0.1), "image", rounds=100)
+    for agreement in agreements:
+        step_size.record_agreement(agreement)
+    return step_size
+
+
+@pytest.mark.parametrize(("agreement", "scale"), [(4.0, 2.0), (1.0, 1.0), (0.5, 0.5), (-1.0, 0.05)])
+def test_scale_settles_at_a_steady_agreement_within_its_bounds(agreement, scale):
+    assert follow([agreement] * 50).get_scale(FULL_ROUND) == pytest.approx(scale, rel=0.01)
+
+
+def test_scale_shrinks_if_the_agreement_is_noise():
+    runs = np.random.default_rng(0).standard_normal((200, 24))
+    assert median(follow(agreements).get_scale(FULL_ROUND) for agreements in runs) < 0.2
+
+
+def test_round_without_new_pairs_shrinks_the_step_and_reports_no_agreement():
+    metrics = follow([math.nan]).summarize(FULL_ROUND)
+    assert metrics["step_scale"] == pytest.approx(math.exp(-0.25))
+    assert "agreement" not in metrics
+
+
+@pytest.mark.parametrize(("num_pairs", "drift"), [(1, 0.1 / 16), (8, 0.05), (16, 0.1), (64, 0.1)])
+def test_round_of_few_pairs_has_a_lower_target(num_pairs, drift):
+    round = TrainingRound(number=1, num_examples=num_pairs, num_steps=2)
+    assert follow([]).get_target_drift(round, steps_done=2) == pytest.approx(drift)
+
+
+def take_round(controller: DriftController, sensitivity: float, *, num_steps: int = 32, factor: float = 1.0) -> int:
+    """Follow a drift of 0.1 on a model whose change is linear in the rates. Return the number of measurements."""
+    measure_drift = Mock(side_effect=lambda: (sensitivity * controller.rate_sum) ** 2)
+    for step in range(1, num_steps + 1):
+        controller.step(step, num_steps, factor * controller.get_learning_rate(num_steps), 0.1, measure_drift)
+    return measure_drift.call_count
+
+
+@pytest.mark.parametrize("sensitivity", [1.0, 30.0, 1000.0])
+def test_controller_reaches_its_target_at_any_sensitivity(sensitivity):
+    controller = DriftController(max_settled_growth=2)
+    assert take_round(controller, sensitivity) == 6
+    assert take_round(controller, sensitivity) == 1
+    assert controller.drift == pytest.approx(0.1)
+
+
+@pytest.mark.parametrize(("changes", "expected"), [({"factor": 0.5}, 0.025), ({"num_steps": 128}, 0.1)])
+def test_settled_controller_needs_no_search_for_a_smaller_step_or_a_longer_round(changes, expected):
+    controller = DriftController(max_settled_growth=2)
+    take_round(controller, 30.0)
+    for _ in range(2):
+        take_round(controller, 30.0, **changes)
+        assert controller.drift == pytest.approx(expected)
+
+
+@pytest.mark.parametrize("sensitivity", [10.0, 100.0])
+def test_first_round_makes_up_for_the_small_steps_of_its_search(sensitivity):
+    controller = DriftController(max_settled_growth=2)
+    take_round(controller, sensitivity)
+    assert controller.drift == pytest.approx(0.1)
+
+
+def test_rounds_that_differ_by_chance_stay_near_the_target():
+    controller = DriftController(max_settled_growth=2)
+    drifts = []
+    for round in range(20):  # answering each in full would miss by a factor of 2.4
+        take_round(controller, 100.0 * 1.25 ** (-1) ** round, num_steps=4)
+        drifts.append(controller.drift)
+    assert min(drifts[2:]) > 0.05
+    assert max(drifts[2:]) < 0.2
+
+
+def test_large_overshoot_is_corrected_at_once():
+    controller = DriftController(max_settled_growth=2)
+    for sensitivity in (30.0, 30.0, 300.0, 300.0):
+        take_round(controller, sensitivity)
+    assert controller.drift == pytest.approx(0.1)
+
+
+@pytest.mark.parametrize("num_good_rounds", [0, 2])
+def test_failed_measurement_keeps_the_rate(num_good_rounds):
+    controller = DriftController(max_settled_growth=2)
+    for _ in range(num_good_rounds):
+        take_round(controller, 30.0)
+    rate = controller.get_learning_rate(32)
+    take_round(controller, math.nan)
+    assert controller.get_learning_rate(32) == rate
+
+
+def test_controller_bounds_the_rate_if_nothing_moves():
+    controller = DriftController(max_settled_growth=2)
+    take_round(controller, 0.0)
+    assert controller.get_learning_rate(32) == MAX_LEARNING_RATE
+
+
+@pytest.mark.parametrize(("modality", "growth"), [("image", 2), ("text", 1)])
+def test_settled_rate_is_bounded_when_the_gradients_vanish(modality, growth):
+    controller = DriftController(MAX_SETTLED_GROWTH[modality])
+    take_round(controller, 30.0)
+    settled_rate = controller.get_learning_rate(32)
+    for _ in range(5):
+        take_round(controller, 0.1)
+    assert controller.get_learning_rate(32) == growth * settled_rate
+
+
+@pytest.mark.parametrize(("drift", "scale"), [(0.4, 0.5), (0.064, 1.25), (0.001, 2), (0, 1), (math.nan, 1)])
+def test_update_is_scaled_by_the_root_of_the_missing_drift(drift, scale):
+    assert compute_update_scale(drift, target=0.1) == pytest.approx(scale)
+
+
+@pytest.mark.parametrize("modality", ["image", "text"])
+def test_short_round_does_not_lower_the_drift_of_the_next(modality):
+    controller = DriftController(MAX_SETTLED_GROWTH[modality])
+    take_round(controller, 30.0, num_steps=16)
+    take_round(controller, 45.0, num_steps=2)  # few steps cancel each other less
+    take_round(controller, 30.0, num_steps=16)
+    assert controller.drift == pytest.approx(0.1, rel=0.15)

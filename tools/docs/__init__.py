@@ -1,0 +1,1 @@
+"""The scripts that check the documentation, and write its tables and images."""

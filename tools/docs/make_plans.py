@@ -1,0 +1,94 @@
+"""Write the tables of docs/gpu.md: memory as the dry run has simulated it, and times as `raftdiff plan` computes them.
+
+    .venv/bin/python -m tools.docs.make_plans
+
+`make docs-check` fails while the tables are not what this writes. The simulated figures are those in
+docs/results/dry-run.json, which `python -m tools.simulated_gpu.dry_run.tables` writes.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from raftdiff import RunConfig, plan_run
+from raftdiff.config.loading import load_preset
+from raftdiff.planning.gpus import find_gpu
+from raftdiff.reporting.formatting import format_estimate
+from tools.simulated_gpu.dry_run.runner import large_presets, write_example_images, write_votes
+from tools.simulated_gpu.dry_run.tables import GPUS, RESULTS
+
+PAGE = Path(__file__).parents[2] / "docs" / "gpu.md"
+NUM_VOTES = 300
+
+
+def page() -> str:
+    """The page, with new tables between the lines `<!-- NAME: ... -->` and `<!-- end -->`."""
+    text = PAGE.read_text(encoding="utf-8")
+    results = json.loads(RESULTS.read_text(encoding="utf-8"))
+    for name, table in (("fits", fits_table(results)), ("presets", presets_table(results))):
+        text, found = re.subn(
+            rf"(<!-- {name}: .*? -->\n).*?(?=<!-- end -->)",
+            rf"\1\n{table}\n\n",
+            text,
+            flags=re.S,
+        )
+        assert found == 1, f"{PAGE} has no marker for the table {name}"
+    return text
+
+
+def fits_table(results: dict[str, Any]) -> str:
+    """The quantization that training needs on a GPU, how many images fit at once, and the host memory."""
+    sizes = [f"{find_gpu(gpu).memory / 1e9:.0f} GB" for gpu in GPUS]
+    rows = [["Model", *sizes, "Host memory"]]
+    for path, model in results["models"].items():
+        runs = [model["gpus"][gpu] for gpu in GPUS]
+        cells = [f"{run['weights']}, {run['batch_size']}" if run else "no" for run in runs]
+        host_gb = max(run["host_gb"] for run in runs if run)
+        rows.append([f"{path.partition('/')[2]}, {model['pixels']} pixels", *cells, f"up to {host_gb:.0f} GB"])
+    return markdown_table(rows)
+
+
+def presets_table(results: dict[str, Any]) -> str:
+    """The simulated memory of each preset, and its time as `raftdiff plan --preset NAME --gpu GPU` computes it."""
+    rows = [["Preset", "GPU memory", "Host memory", "Updates", *GPUS]]
+    for name in large_presets():
+        config = load_preset(name)
+        with TemporaryDirectory() as folder:
+            if config.data:
+                path = write_votes(Path(folder), NUM_VOTES)
+                config = config.model_copy(update={"data": config.data.model_copy(update={"path": str(path)})})
+            if any(reward.uses_run_references for reward in config.rewards):
+                references = write_example_images(Path(folder))
+                config = RunConfig.model_validate(config.model_dump() | {"references": references})
+            plans = {gpu: plan_run(config, gpu=gpu) for gpu in GPUS}
+
+        simulated = results["presets"][name]
+        row = [
+            f"`{name}`",
+            f"{simulated['gpu_gb']:.0f} GB",
+            f"{simulated['host_gb']:.0f} GB",
+            f"{plans[GPUS[0]].optimizer_steps:,}",
+        ]
+        for gpu, plan in plans.items():
+            fits = GPUS.index(gpu) >= GPUS.index(simulated["smallest_gpu"])
+            row.append(format_estimate(plan.total_seconds) if fits else "too small")
+        rows.append(row)
+    return markdown_table(rows)
+
+
+def markdown_table(rows: list[list[str]]) -> str:
+    header, *body = (f"| {' | '.join(row)} |" for row in rows)
+    return "\n".join([header, "|---" * len(rows[0]) + "|", *body])
+
+
+def main() -> None:
+    PAGE.write_text(page(), encoding="utf-8")
+    print(f"wrote {PAGE}")
+
+
+if __name__ == "__main__":
+    main()

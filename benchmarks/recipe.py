@@ -7,7 +7,7 @@ student, or replace the reward with noise. `sentiment`, `rings` and the photos d
 its folder in `--output`. The case `options` has a table of its own, with the rows of `benchmarks.options`.
 
     python -m benchmarks.recipe
-    python -m benchmarks.recipe --cases unet-left transformer-left unet-rating transformer-rating --against 0.5.0
+    python -m benchmarks.recipe --cases unet-left transformer-left unet-rating transformer-rating --against 0.6.0
     python -m benchmarks.recipe --cases unet-easy transformer-easy unet-counting --algorithms raft
     python -m benchmarks.recipe --cases unet-easy transformer-easy --algorithms raft --seeds 0 --version 0.4.0
     python -m benchmarks.recipe --cases unet-counting --images 6144 --round-images 32
@@ -82,7 +82,8 @@ SHORT_CASES = ("unet", "transformer")
 """The models of `configure_short_case`."""
 OTHER_ALGORITHMS = ["raft", "reward-gradient"]  # of the other cases
 ROUND_IMAGES = 64
-OLD_ROUND_IMAGES = 128  # in the presets of the older versions
+LARGE_ROUND_VERSIONS = ("0.4.0", "0.5.0")  # which also had no final evaluation
+OLD_ROUND_IMAGES = 128  # in their presets
 TASTE_EVALUATION_IMAGES = 192  # between evaluations, to find when a run reaches the gain of an older version
 SMALL_ROUND_IMAGES = 32
 ADAPTERS = {"rank-4": {"rank": 4}, "rank-64": {"rank": 64}, "alpha-4": {"alpha": 4}, "alpha-64": {"alpha": 64}}
@@ -210,7 +211,7 @@ def configure_short_case(model: str, output: Path) -> RunConfig:
 def describe_photos() -> dict[str, Any]:
     """Return the model and the rewards of `raftdiff demo photos`."""
     demo = load_compare_config(str(PRESETS_DIR / "demos" / "photos.yaml")).base
-    classifier = demo["evaluation"]["held_out_rewards"][0]
+    classifier = demo["evaluation"]["held_out_rewards"][1]
     # An unconditional model has a single prompt. It gets the samples of 4 training and 8 evaluation prompts.
     return {
         "model": demo["model"],
@@ -344,7 +345,7 @@ def measure(case: str, algorithm: str, seed: int, version: str, args: Namespace)
     output = Path(args.output).absolute()
     variant = [version, f"{args.images}x{args.round_images}"]
     name = "-".join([case, algorithm, *variant, *args.set, str(seed)]).replace("=", "-")
-    is_old = version in OLD_COMMITS
+    is_old = version in LARGE_ROUND_VERSIONS
     round_images = args.round_images or (OLD_ROUND_IMAGES if is_old and not case.startswith("photos") else 0)
     settings = _name_run(name, algorithm, seed, output)
     settings |= describe_case(case, algorithm, output, args.images, round_images)
@@ -357,7 +358,10 @@ def measure(case: str, algorithm: str, seed: int, version: str, args: Namespace)
         for section in reversed(key.split(".")):
             change = {section: change}
         settings = merge_settings(settings, change)
-    result = train_old_version(version, settings, output) if is_old else train(parse_config(settings, where=name))
+    if version in OLD_COMMITS:
+        result = train_old_version(version, settings, output)
+    else:
+        result = train(parse_config(settings, where=name))
     if "nf4" not in case:
         return result
     unquantized = evaluate_lora(result.folder, model=FLOW_DIR)

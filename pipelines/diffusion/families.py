@@ -45,16 +45,19 @@ ATTENTION_MODULES = (
 """The attention projections of all known denoisers. They are no rows, because many pipelines share one denoiser."""
 
 FLUX_OUTER_MODULES = ("norm_out.linear", "guidance_embedder.linear_1", "guidance_embedder.linear_2")
+# Inpainting checkpoints have another `conv_in`, sd-scripts cannot resize a layer with as few outputs as `conv_out`, and
+# stable-diffusion.cpp drops the embeddings.
+UNET_OUTER_MODULES = ("conv_in", "conv_out", "time_embedding", "add_embedding")
 NON_PORTABLE_MODULES = {
-    # The guidance embedding of LCM, which the original UNet lacks
-    "UNet2DConditionModel": ("time_embedding.cond_proj",),
-    # InvokeAI has no names, or wrong ones, for these.
-    "FluxTransformer2DModel": FLUX_OUTER_MODULES,
+    "UNet2DModel": UNET_OUTER_MODULES,
+    "UNet2DConditionModel": UNET_OUTER_MODULES,
+    # InvokeAI has no names, or wrong ones, for the outer modules. FLUX.1 Fill has another `x_embedder`.
+    "FluxTransformer2DModel": (*FLUX_OUTER_MODULES, "x_embedder"),
     # The queries, keys and values of a double-stream block are one layer in the original model, so they have only
     # diffusers' names. stable-diffusion.cpp needs the original names of other layers, and InvokeAI rejects a mix.
     "Flux2Transformer2DModel": (*FLUX_OUTER_MODULES, "to_q", "to_k", "to_v", "add_q_proj", "add_k_proj", "add_v_proj"),
 }
-"""The name suffixes of the layers that `adapter.targets: linear` and `all` leave out, by the class of the denoiser."""
+"""The name suffixes of the modules that `adapter.targets: linear` and `all` leave out, by the denoiser's class."""
 
 AUTO_ADJUST_ARGUMENTS = (
     "use_resolution_binning",  # PixArt, Sana, Hunyuan-DiT, PRX

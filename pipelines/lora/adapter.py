@@ -26,7 +26,7 @@ class Adapter(ABC):
     Attributes:
         denoiser: the module `pipeline.<name>`.
         fingerprint: a short hash that identifies the base model.
-        can_merge: whether `sampling` may merge the adapter into the weights.
+        can_merge: whether `merged` may merge the adapter into the weights.
     """
 
     def __init__(self, pipeline: DiffusionPipeline, name: str):
@@ -57,8 +57,12 @@ class Adapter(ABC):
         """
         return nullcontext()
 
+    def merged(self) -> AbstractContextManager[None]:
+        """Return a context manager that merges the adapter, for passes without gradients. They may round otherwise."""
+        return nullcontext()
+
     def merge_for_sampling(self) -> AbstractContextManager[None]:
-        """Return a context manager that speeds up passes without gradients further. They may round differently."""
+        """Return a context manager like `merged`, with further preparations that pay off over many passes."""
         return nullcontext()
 
     def check_gradients(self) -> AbstractContextManager[None]:

@@ -7,7 +7,7 @@ import inspect
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import cached_property
 from pathlib import Path
 
@@ -39,7 +39,7 @@ from .files import METADATA_PREFIX, SHARED_PREFIXES, cast_state, list_weight_fil
 from .gradients import check_lora_gradients
 from .hashing import hash_lora_weights
 from .kohya import save_kohya
-from .merged_forward import merge_in_forward
+from .layers import merge_in_forward, merge_weight, use_in_place_layers
 from .names import (
     BIAS,
     LORA_A,
@@ -142,6 +142,7 @@ class Lora(Adapter):
                     module.add_adapter(self.configs[component], adapter_name=ADAPTER_NAME)
                 else:
                     inject_adapter_in_model(self.configs[component], module, adapter_name=ADAPTER_NAME)
+                use_in_place_layers(module)
         if adapter.dropout:
             for _, layer in self._list_layers():
                 layer.lora_dropout[ADAPTER_NAME] = TrainingDropout(adapter.dropout)
@@ -258,16 +259,19 @@ class Lora(Adapter):
             if base_dtype != torch.float32 and self._is_zero():
                 stack.enter_context(self.disabled())
             stack.enter_context(self.cast_for_sampling(base_dtype))
-            if self.can_merge:
-                stack.enter_context(merge_temporarily(list(self.modules.values())))
+            stack.enter_context(self.merged())
             yield
+
+    def merged(self) -> AbstractContextManager[None]:
+        """Merge the LoRA if possible. See `Adapter.merged`."""
+        return merge_temporarily(list(self.modules.values())) if self.can_merge else nullcontext()
 
     def _is_zero(self) -> bool:
         """Return whether B is zero in all layers, as it is before the first update."""
-        for _, layer in self._list_layers():
-            if any(parameter.any() for parameter in layer.lora_B.parameters()):
-                return False
-        return True
+        first, *others = [parameter for _, layer in self._list_layers() for parameter in layer.lora_B.parameters()]
+        if first.any():  # the usual case, which needs no work for each layer
+            return False
+        return not others or not torch.stack([parameter.any().to(first.device) for parameter in others]).any()
 
     def check_gradients(self) -> AbstractContextManager[None]:
         """Check that the backward pass inside the context reaches the LoRA. See `check_lora_gradients`."""
@@ -573,8 +577,7 @@ def merge_temporarily(modules: Sequence[torch.nn.Module]) -> Iterator[None]:
     original_data = {weight: weight.data for weight in weights}
     try:
         for layer, weight in zip(layers, weights, strict=True):
-            deltas = [layer.get_delta_weight(name) for name in layer.active_adapters if name in layer.lora_A]
-            weight.data = sum(deltas, start=weight.data)
+            weight.data = merge_weight(layer).detach()
         with lora_enabled(modules, enabled=False):
             yield
     finally:

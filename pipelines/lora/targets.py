@@ -46,7 +46,8 @@ def find_target_modules(
         lm_head = get_lm_head() if get_lm_head else None
         excluded = {*unsupported, *_list_ip_adapter_layers(denoiser)}
         for base in type(denoiser).__mro__:
-            excluded.update(_match_suffixes(layers, NON_PORTABLE_MODULES.get(base.__name__, ())))
+            for module_name in NON_PORTABLE_MODULES.get(base.__name__, ()):
+                excluded.update(name for name in layers if f".{module_name}." in f".{name}.")
         return [name for name, module in layers.items() if module is not lm_head and name not in excluded]
 
     suffixes = list(attention if targets == "attention" else targets)

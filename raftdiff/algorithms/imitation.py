@@ -9,7 +9,8 @@ its prompt, as a baseline.
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import field, replace
 from itertools import cycle
 from typing import NamedTuple, cast
@@ -142,10 +143,14 @@ class Imitation(Algorithm):
         num_winners = len(batch.examples)
         # Only the losers' targets are mirrored. A batch without any takes one row, as sharded weights need the passes.
         start = min(num_winners, len(rows.samples) - 1)
-        center = self._predict_center(
-            policy, batch, rows.samples[start:], rows.noise.rows(range(start, len(rows.samples)))
-        )
+        center_rows = (rows.samples[start:], rows.noise.rows(range(start, len(rows.samples))))
+        with torch.no_grad():  # first, while no activations are held
+            old = _predict(policy, batch.use_old_policy, *center_rows) if batch.updates else None
+            reference = _predict(policy, policy.reference, *center_rows) if self.reference_weight else None
         output = policy.denoise(rows.samples, rows.noise)
+        center = output.prediction[start:].detach() if old is None else old  # the first step has the old weights
+        if reference is not None:
+            center = center.lerp(reference, self.reference_weight)
         center = torch.cat([output.target[:start], center])
         sign_N = torch.ones_like(output.loss_B)
         sign_N[num_winners:] = -1
@@ -153,14 +158,12 @@ class Imitation(Algorithm):
         loss_B = batch.weight_B * rows.sum_by_example(output.loss_weight_B * error_N, batch)
         return loss_B, {"error": output.loss_B[:num_winners].detach()}
 
-    @torch.no_grad()
-    def _predict_center(
-        self, policy: ImagePolicy, batch: Batch, samples: Sequence[Sample], noise: TrainingNoise
-    ) -> torch.Tensor:
-        """Return the prediction that the targets of these losers are mirrored at, [N, ...]."""
-        with batch.use_old_policy():
-            old_prediction = policy.denoise(samples, noise).prediction
-        if not self.reference_weight:
-            return old_prediction
-        with policy.reference():
-            return old_prediction.lerp(policy.denoise(samples, noise).prediction, self.reference_weight)
+
+def _predict(
+    policy: ImagePolicy,
+    use_weights: Callable[[], AbstractContextManager[None]],
+    samples: Sequence[Sample],
+    noise: TrainingNoise,
+) -> torch.Tensor:
+    with use_weights():
+        return policy.denoise(samples, noise).prediction

@@ -116,6 +116,10 @@ def _run_public_demo(args: Namespace, console: Console) -> None:
     comparison = compare_methods(config.model_copy(update=overrides), make_display=partial(TerminalDisplay, console))
     print_comparison(comparison, console)
     [run] = comparison.outcomes
+    for name, scores in run.last.per_sample.items():
+        base_scores = run.base.per_sample.get(name, ())
+        if name in run.last.judges and {*scores, *base_scores} <= {0, 1}:
+            console.print(f"{name}: {sum(base_scores):.0f} of {len(scores)} images before, {sum(scores):.0f} after")
     console.print(compute_run_verdict(run.config, run.reports).message)
     console.print(f"LoRA    {run.config.paths.lora}; its {MODEL_CARD_FILE} shows how to load it", soft_wrap=True)
 

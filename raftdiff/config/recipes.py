@@ -116,14 +116,15 @@ DPO_TEXTS = DPO_AS_PUBLISHED | {
     "algorithm.options.nll_weight": 1.0,
     "training.epochs": 2,
 }
-DPO_IMAGES: Recipe = {
+_DPO_IMAGES: Recipe = {
     **DPO_AS_PUBLISHED,
     **CONTRASTIVE,
     "algorithm.options.relative": True,
     "algorithm.options.beta": choose_relative_beta,
     "training.epochs": 4,
 }
-DPO_OFFLINE_IMAGES = DPO_IMAGES | {  # a round takes all pairs, and generates none
+DPO_ONLINE_IMAGES = _DPO_IMAGES | {"algorithm.options.pairing": "quartiles"}  # few prompts would give too few pairs
+DPO_OFFLINE_IMAGES = _DPO_IMAGES | {  # a round takes all pairs, and generates none
     "training.epochs": 2,
     "sampling.rollout_steps": None,
 }

@@ -231,7 +231,7 @@ class AdapterConfig(BaseConfig):
     """Layers that get a LoRA: `attention` for the attention projections, `linear` for every linear layer, `all` for
     every linear layer and ungrouped convolution, or a list of layer-name suffixes. If absent, those of `init_from`,
     `all` for losses that compare good and bad images and for `sft` on example images, and otherwise `linear`. `linear`
-    and `all` leave out some layers of FLUX (docs/lora.md#layers-of-flux)."""
+    and `all` leave out a few layers (docs/lora.md#layers-that-are-left-out)."""
     text_encoders: Annotated[bool, IMAGE_ONLY] = False
     """Also train a LoRA on the attention layers of the CLIP text encoders of Stable Diffusion, SDXL, SD3 and Flux
     (docs/lora.md#rank-layers-and-variants)."""

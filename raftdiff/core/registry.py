@@ -334,6 +334,7 @@ REWARDS = Registry(
         "clip-directional": "raftdiff.reward_models.editing:ClipDirectionalReward",
         "classifier": "raftdiff.reward_models.content.classes:ClassifierReward",
         "balance": "raftdiff.reward_models.content.classes:BalanceReward",
+        "zero-shot": "raftdiff.reward_models.content.classes:ZeroShotReward",
         "geneval": "raftdiff.reward_models.content.geneval:GenEvalReward",
         "ocr": "raftdiff.reward_models.content.ocr:OcrReward",
         "reward-model": "raftdiff.reward_models.text.reward_model:RewardModel",

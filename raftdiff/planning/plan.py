@@ -15,6 +15,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
+from raftdiff.algorithms.imitation import Imitation
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.references import MAX_SAMPLES_WITHOUT_TRIGGER, NUM_BASELINE_SAMPLES
@@ -292,9 +293,11 @@ class Plan:
 
         num_examples, samples_per_example = self._count_examples(number, phase)
         min_steps = get_min_steps(algorithm, config.model.modality)
-        num_steps, num_rows, _ = compute_round_size(config.training, num_examples, min_steps)
+        num_steps, num_rows, batch_size = compute_round_size(config.training, num_examples, min_steps)
         if num_rows:
             work["train"] = self._count_work("train", num_rows * samples_per_example, steps=num_steps)
+            if isinstance(algorithm, Imitation) and algorithm.baseline:  # the first step has the old weights already
+                work["train"] += StageWork(passes=-min(math.floor(batch_size), num_rows))
             if config.training.follows_drift:
                 work["train"] += self._count_drift_probe(num_steps, earlier)
             if config.training.follows_agreement and number > 1 and "sample" in work:

@@ -17,8 +17,8 @@ from raftdiff.core.errors import ConfigError, truncate
 from raftdiff.pipelines.diffusion.families import ATTENTION_MODULES
 from raftdiff.pipelines.diffusion.memory_savers import MIN_TILE_SIZE
 from raftdiff.pipelines.diffusion.tiled_backward import list_tiles
+from raftdiff.pipelines.lora.layers import merge_in_forward, use_in_place_layers
 from raftdiff.pipelines.lora.lora import build_lora_config
-from raftdiff.pipelines.lora.merged_forward import merge_in_forward
 from raftdiff.runtime import _compat
 from raftdiff.runtime.precision import DTYPES
 
@@ -76,6 +76,7 @@ def trace_model(settings: ProfileSettings) -> ModelProfile | None:
                 return None
             raise
         inject_adapter_in_model(lora_config, denoiser)
+        use_in_place_layers(denoiser)
     trained_parameters = sum(weight.numel() for weight in denoiser.parameters() if weight.requires_grad)
 
     try:

@@ -29,6 +29,11 @@ MODULE_PARAMETERS = "_parameters"
 """The attributes in which a `torch.nn.Module` keeps its submodules and its parameters by name."""
 
 
+def is_compiled_in_place(module: torch.nn.Module) -> bool:
+    """Return True if `module.compile()` was called."""
+    return module._compiled_call_impl is not None
+
+
 def tree_leaves(tree: Any) -> list[Any]:
     """Return the values in nested tuples, lists, dictionaries and model outputs."""
     from torch.utils import _pytree

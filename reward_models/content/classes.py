@@ -34,6 +34,7 @@ class ClassifierReward(Reward):
         model: str | Path,
         labels: OneOrMany[str | int],
         *,
+        top1: bool = False,
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
@@ -45,6 +46,7 @@ class ClassifierReward(Reward):
             model: Hub ID or folder of the classifier.
             labels: the classes. Each is a name or synonym (`taxi` for `cab, hack, taxi`), an index, or an inclusive
                 range of indices, such as `0-397` for the animals of ImageNet.
+            top1: score 1 if the most likely class is one of them, and otherwise 0. The mean is then their frequency.
             revision: branch, tag or commit, if `model` is a Hub ID.
             device: device of the model.
             dtype: dtype of the model's weights.
@@ -64,6 +66,7 @@ class ClassifierReward(Reward):
         for label in labels:
             class_ids.update(_find_class_ids(self.model.config.id2label, label, source))
         self._class_ids = sorted(class_ids)
+        self._top1 = top1
         self._device = device
         self._batch_size = batch_size
 
@@ -79,8 +82,13 @@ class ClassifierReward(Reward):
         logits = []
         for batch in pixels.split(self._batch_size):
             logits.append(self.model(batch.to(self._device, self.model.dtype)).logits)
-        prob_BC = torch.cat(logits).float().softmax(1)
-        return prob_BC[:, self._class_ids].sum(1).cpu()
+        return _score_classes(torch.cat(logits).float().softmax(1).cpu(), self._class_ids, top1=self._top1)
+
+
+def _score_classes(prob_BC: torch.Tensor, class_ids: Sequence[int], *, top1: bool) -> torch.Tensor:
+    if top1:
+        prob_BC = torch.nn.functional.one_hot(prob_BC.argmax(1), prob_BC.shape[1]).float()
+    return prob_BC[:, class_ids].sum(1)
 
 
 def _find_class_ids(id2label: Mapping[int, str], label: str | int, source: str) -> Sequence[int]:
@@ -108,15 +116,9 @@ def _find_class_ids(id2label: Mapping[int, str], label: str | int, source: str) 
     )
 
 
-class BalanceReward(Reward):
-    """Rarity of the image's class among the images of its prompt, which rewards a uniform mix of classes.
+class ClipClassesReward(Reward):
+    """Base class of rewards for which CLIP chooses among captions."""
 
-    CLIP assigns class probabilities p to each image. Let s be their mean over the images of the same prompt that are
-    scored together (`sampling.batch_size`). The reward is the cross-entropy -sum p log s. Its mean is the entropy of s,
-    which reaches its maximum, log C, if the C classes are equally frequent.
-    """
-
-    name = "balance"
     modality: Modality = "image"
 
     def __init__(
@@ -145,7 +147,7 @@ class BalanceReward(Reward):
         """
         has_duplicates = len(set(classes)) < len(classes)
         if len(classes) < 2 or has_duplicates:
-            raise ConfigError(f"classes of the balance reward are {list(classes)}; give two or more different ones")
+            raise ConfigError(f"classes of the {self.name} reward are {list(classes)}; give two or more different ones")
         self.encoder = load_clip_encoder(model, pretrained, revision=revision, device=device, dtype=dtype)
         self.weights_from = self.encoder.weights_from
         self.models = self.encoder.models
@@ -164,6 +166,27 @@ class BalanceReward(Reward):
         """
         cosine_BC = self.encoder(samples) @ self.encoder.text_features(self._classes).T
         return (self.encoder.logit_scale * cosine_BC).softmax(1)
+
+
+class ZeroShotReward(ClipClassesReward):
+    """1 if CLIP assigns the image to the first of the given classes, and otherwise 0. The mean is its frequency."""
+
+    name = "zero-shot"
+
+    def score(self, samples: Sequence[Sample]) -> torch.Tensor:
+        """Score each sample with 0 or 1. See `Reward.score`."""
+        return _score_classes(self.classify(samples), [0], top1=True)
+
+
+class BalanceReward(ClipClassesReward):
+    """Rarity of the image's class among the images of its prompt, which rewards a uniform mix of classes.
+
+    CLIP assigns class probabilities p to each image. Let s be their mean over the images of the same prompt that are
+    scored together (`sampling.batch_size`). The reward is the cross-entropy -sum p log s. Its mean is the entropy of s,
+    which reaches its maximum, log C, if the C classes are equally frequent.
+    """
+
+    name = "balance"
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score each sample, in nats. See `Reward.score`."""

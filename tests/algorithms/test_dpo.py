@@ -390,3 +390,9 @@ def test_example_builds_preferences_from_run_scores(tmp_path, monkeypatch):
     assert [prompt.text for prompt, _, _ in loaded] == [pair["text"] for pair in pairs]
     stored = {s.id: s.image for round in (1, 2) for s in SampleStore(config.folder).read_samples(round)}
     assert torch.equal(loaded[0][1].pixels, stored[Path(pairs[0]["chosen"]).stem])
+
+
+def test_images_of_a_single_prompt_give_a_pair_for_every_four():
+    dpo = build_algorithm(RunConfig(algorithm="dpo"))
+    assert select_pair_ids(dpo, make_group("a", *map(float, range(8)))) == [("a-7", "a-0"), ("a-6", "a-1")]
+    assert select_pair_ids(dpo, make_group("a", 0.0, 2.0, 1.0)) == [("a-1", "a-0")]

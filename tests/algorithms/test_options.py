@@ -54,7 +54,7 @@ def test_nan_option_is_rejected(name: str):
         ("raft", {"min_reward": math.inf}, "option 'min_reward': Input should be a finite number"),
         ("dpo", {"beta": 0.0}, "option 'beta': Input should be greater than 0"),
         ("dpo", {"beta": "large"}, "option 'beta': Input should be a valid number"),
-        ("dpo", {"pairing": 3}, "option 'pairing' is 3 (choose from best-worst, all)"),
+        ("dpo", {"pairing": 3}, "option 'pairing' is 3 (choose from best-worst, quartiles, all)"),
         ("dpo", {"loss_type": "cdpo"}, "label_smoothing is None; set label_smoothing for cdpo"),
         ("dpo", {"label_smoothing": 0.1}, "remove it for the other losses"),
         ("dpo", {"loss_type": "cdpo", "label_smoothing": 0.5}, "Input should be less than 0.5"),

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -73,11 +75,36 @@ def test_loss_matches_hand_computed_values(reference_weight, loser_target):
         examples=examples,
         weight_B=torch.tensor([1.0, 2.0]),
         noise=policy.draw_noise([winner, winner], torch.Generator()),
+        updates=1,
         use_old_policy=partial(swap_parameters, policy.parameters(), [torch.ones(3)]),
     )
     loss_B, _ = make_raft(baseline=True, reference_weight=reference_weight).loss(policy, batch)
     # The loser's target is 3 mirrored between the old prediction 1 and the reference's 0. The first has no loser.
     assert loss_B.tolist() == [2.5**2, 2 * (2.5**2 + (1.5 - loser_target) ** 2)]
+
+
+def test_first_step_takes_the_old_prediction_from_its_own_pass():
+    policy = Denoiser()
+    policy.color.data.fill_(1.5)
+    prompt = Prompt(text="a red circle")
+    winner, loser = (Sample(id="", prompt=prompt, seed=0, latents=torch.full((3, 2, 2), x)) for x in (4.0, 3.0))
+    use_old_policy = Mock(side_effect=nullcontext)
+    first = Batch(
+        examples=[Example(sample=winner, others=(Example(sample=loser),))],
+        weight_B=torch.ones(1),
+        noise=policy.draw_noise([winner], torch.Generator()),
+        updates=0,
+        use_old_policy=use_old_policy,
+    )
+
+    def compute_gradient(batch: Batch) -> torch.Tensor:
+        loss_B, _ = make_raft(baseline=True).loss(policy, batch)
+        return torch.autograd.grad(loss_B.sum(), policy.color)[0]
+
+    gradient = compute_gradient(first)
+    use_old_policy.assert_not_called()
+    torch.testing.assert_close(gradient, compute_gradient(replace(first, updates=1)))
+    use_old_policy.assert_called_once()
 
 
 @pytest.mark.integration

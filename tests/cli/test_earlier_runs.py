@@ -20,6 +20,7 @@ pytestmark = pytest.mark.integration
 SAVED_SETTINGS = {
     "0.4.0": {"sampling": {"draft": {"steps": 1}}, "algorithm": {"options": {"norm_weight": 0.3}}},
     "0.5.0": {"format": 1, "evaluation": {"lpips": "weights"}},
+    "0.6.0": {"format": 2},
 }
 
 

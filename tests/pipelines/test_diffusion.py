@@ -739,7 +739,8 @@ def test_lora_targets_are_whole_layer_names():
     attention, linear, everything = (set(find_target_modules(unet, t)) for t in ("attention", "linear", "all"))
     assert attention < linear < everything
     assert {name.rsplit(".", 1)[-1] for name in attention} == {"to_q", "to_k", "to_v", "0"}
-    assert "conv_in" in everything and "conv_in" not in linear and "time_embedding.linear_1" in linear
+    assert "mid_block.resnets.0.conv1" in everything - linear
+    assert "mid_block.resnets.0.time_emb_proj" in linear
     assert set(find_target_modules(unet, ["attn2.to_k"])) == {name for name in attention if name.endswith("attn2.to_k")}
 
 

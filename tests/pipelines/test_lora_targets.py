@@ -9,6 +9,7 @@ from peft.tuners.lora import LoraLayer
 from raftdiff.assembly.resolve import resolve
 from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.errors import ConfigError
+from raftdiff.pipelines.lora.lora import list_lora_layers
 from raftdiff.pipelines.lora.read import read_lora
 from raftdiff.pipelines.lora.targets import find_target_modules
 from support.families import assert_trains, make_pipeline, make_policy
@@ -57,10 +58,13 @@ def list_linear_layers(family: str) -> set[str]:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("targets", ["linear", "all"])
-def test_flux_leaves_out_only_what_invokeai_cannot_load(targets: str):
+def test_flux_leaves_out_only_what_other_programs_cannot_load(targets: str):
     policy = make_policy("flux", adapter=AdapterConfig(rank=2, targets=targets))
     trained = {name for name, module in policy.denoiser.named_modules() if isinstance(module, LoraLayer)}
-    expected = {name for name in list_linear_layers("flux") if "guidance" not in name} - {"norm_out.linear"}
+    expected = {name for name in list_linear_layers("flux") if "guidance" not in name} - {
+        "norm_out.linear",
+        "x_embedder",
+    }
     assert trained == expected
 
 
@@ -71,6 +75,23 @@ def test_file_for_comfyui_has_all_targets(family: str, tmp_path):
     file = tmp_path / "all.safetensors"
     policy.save_for_comfyui(file, {})
     assert read_lora(file, policy.pipeline).keys() == policy.adapter_state().keys()
+
+
+@pytest.mark.parametrize("family", ["sd-eps", "sdxl"])
+def test_unet_trains_all_layers_of_its_blocks_and_no_others(family: str):
+    unet = make_pipeline(family).unet
+    layers = [name for name, module in unet.named_modules() if isinstance(module, torch.nn.Linear | torch.nn.Conv2d)]
+    assert find_target_modules(unet, "all") == [name for name in layers if "block" in name.partition(".")[0]]
+
+
+@pytest.mark.integration
+def test_default_lora_loads_into_inpainting_checkpoint(tmp_path):
+    policy = make_policy("sd-eps", adapter=resolve(RunConfig()).adapter)
+    policy.save(tmp_path, {})
+    inpainting = make_pipeline("sd-eps")
+    inpainting.unet = type(inpainting.unet).from_config(inpainting.unet.config, in_channels=9)
+    inpainting.load_lora_weights(tmp_path, weight_name="pytorch_lora_weights.safetensors")
+    assert dict(list_lora_layers(inpainting.unet)).keys() == dict(list_lora_layers(policy.denoiser)).keys()
 
 
 def test_ip_adapter_adds_no_targets():

@@ -103,7 +103,11 @@ def test_channels_last_keeps_results_and_stored_weights(tmp_path: Path):
     perturb_adapter(plain), perturb_adapter(policy)
     for part in (policy.denoiser, policy.pipeline.vae):
         to_channels_last(part)
-    assert policy.denoiser.conv_in.base_layer.weight.is_contiguous(memory_format=torch.channels_last)
+    assert (
+        policy.denoiser.down_blocks[0]
+        .resnets[0]
+        .conv1.base_layer.weight.is_contiguous(memory_format=torch.channels_last)
+    )
     assert all(tensor.is_contiguous() for tensor in policy.adapter_state().values())
     assert hash_base_weights(policy.denoiser) == hash_base_weights(plain.denoiser)
     (samples, noise), (expected, _) = make_batch(policy), make_batch(plain)

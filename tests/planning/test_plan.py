@@ -66,10 +66,11 @@ def test_demo_counts_match_hand_computed_values():
     # 16 prompts x 4 samples in 10 guided steps, and four rewards
     assert first["sample"] == StageWork(images=64, passes=1280)
     assert first["score"] == StageWork(images=64, scorings=256)
-    # 2 epochs on 32 pairs, and two more passes for a loser; the drift of 4 guided samples at the start and 5 times
-    assert first["train"] == StageWork(images=128, steps=8, passes=128 * 3 + 64 * 2 + 4 + 6 * 4 * 2)
+    # 2 epochs on 32 pairs, and two more passes for a loser, one in the first step of 8 pairs;
+    # the drift of 4 guided samples at the start and 5 times
+    assert first["train"] == StageWork(images=128, steps=8, passes=128 * 3 + 64 * 2 - 8 + 4 + 6 * 4 * 2)
     # the drift before and after rescaling, and two passes of each pair for the agreement
-    assert third["train"].passes == 128 * 3 + 64 * 2 + 2 * 4 * 2 + 32 * 2
+    assert third["train"].passes == 128 * 3 + 64 * 2 - 8 + 2 * 4 * 2 + 32 * 2
     assert list(first) == ["sample", "score", "train"]
 
 

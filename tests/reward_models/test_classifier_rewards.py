@@ -15,7 +15,7 @@ from raftdiff.assembly.rewards import build_reward
 from raftdiff.config.schema import RewardConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.reward_models.content.classes import BalanceReward, ClassifierReward
+from raftdiff.reward_models.content.classes import BalanceReward, ClassifierReward, ZeroShotReward
 from raftdiff.reward_models.outputs import to_pil
 from raftdiff.shapes.captions import parse_caption
 from raftdiff.shapes.scenes import random_scene, render
@@ -50,6 +50,18 @@ def test_classifier_sums_class_probabilities(classifier, labels, numbers):
     expected_BC = ViTForImageClassification.from_pretrained(classifier)(**inputs).logits.softmax(1).detach()
     reward = build_reward(RewardConfig(name="classifier", options={"model": str(classifier), "labels": labels})).reward
     torch.testing.assert_close(reward.score(samples), expected_BC[:, numbers].sum(1))
+
+
+def test_top1_counts_only_the_most_likely_class(classifier):
+    samples = [render_sample(RED)]
+    probabilities = [float(ClassifierReward(classifier, [number]).score(samples)) for number in NAMES]
+    counts = [float(ClassifierReward(classifier, [number], top1=True).score(samples)) for number in NAMES]
+    assert counts == [float(probability == max(probabilities)) for probability in probabilities]
+
+
+def test_zero_shot_counts_the_first_class():
+    samples = [render_sample(RED), render_sample(BLUE), render_sample(RED)]
+    assert ZeroShotReward([RED, BLUE], "shapes").score(samples).tolist() == [1.0, 0.0, 1.0]
 
 
 @pytest.mark.parametrize(("label", "hint"), [("taxy", "did you mean 'taxi'"), ("2-4", "0 to 3"), ("2-1", "0 to 3")])

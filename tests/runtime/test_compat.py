@@ -40,6 +40,7 @@ PRIVATE_NAMES = [
     "diffusers.models.transformers.transformer_flux.FluxAttnProcessor._attention_backend",
     "huggingface_hub.utils._http.default_client_factory",
     "torch._dynamo.config.recompile_limit",
+    "torch.nn.Module._compiled_call_impl",
     "torch._subclasses.fake_tensor.FakeTensorMode",
     "torch.nn.Module.add_module._modules",
     "torch.nn.Module.register_parameter._parameters",

@@ -85,11 +85,11 @@ def measure_agreement(
 def _predict_images(
     policy: ImagePolicy, samples: Sequence[Sample], noise: TrainingNoise, rows: slice
 ) -> list[torch.Tensor]:
-    return list(policy.denoise(read_tensors(samples[rows]), noise.rows(rows)).predicted_x0.cpu())
+    return list(policy.denoise(read_tensors(samples[rows], images=False), noise.rows(rows)).predicted_x0.cpu())
 
 
 def _compare_with_pair(change: torch.Tensor, pair: Example) -> torch.Tensor:
     """Return the cosine between a change of the latents and the direction from the loser to the winner."""
-    winner, loser = read_tensors(pair.samples)
+    winner, loser = read_tensors(pair.samples, images=False)
     assert winner.latents is not None and loser.latents is not None
     return torch.cosine_similarity(change.flatten(), (winner.latents - loser.latents).flatten(), dim=0)

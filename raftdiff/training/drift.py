@@ -65,7 +65,7 @@ class ImageDriftProbe(DriftProbe):
         generator = torch.Generator().manual_seed(0)
         quantile_N = max_quantile * (torch.arange(len(samples)) + 0.5) / len(samples)
         for indices in group_indices([sample.size for sample in samples]):
-            batch = read_tensors([samples[index] for index in indices])
+            batch = read_tensors([samples[index] for index in indices], images=False)
             eps = torch.stack(list(policy.draw_noise(batch, generator).eps))
             jitter = torch.randn(eps.shape, generator=generator)
             none_dropped_B = torch.zeros(len(batch), dtype=torch.bool)

@@ -97,11 +97,18 @@ def to_arrow(round: int, samples: Sequence[Sample]) -> bytes:
     Returns:
         The content of an Arrow file, with a placeholder for `add_checksum`.
     """
+    return _serialize(pa.RecordBatch.from_pylist([_to_row(round, sample) for sample in samples], schema=SHARD_SCHEMA))
+
+
+def extract_rows(file: Path, rows: Sequence[int]) -> bytes:
+    """Serialize some rows of a shard as `to_arrow` does, without decoding their images."""
+    return _serialize(_map_shard(file).take(rows))
+
+
+def _serialize(batch: pa.RecordBatch) -> bytes:
     content = io.BytesIO()
-    with pa.ipc.new_file(content, SHARD_SCHEMA) as file:
-        file.write_batch(
-            pa.RecordBatch.from_pylist([_to_row(round, sample) for sample in samples], schema=SHARD_SCHEMA)
-        )
+    with pa.ipc.new_file(content, batch.schema.with_metadata(SHARD_SCHEMA.metadata)) as file:
+        file.write_batch(batch)
     return content.getvalue()
 
 

@@ -25,9 +25,9 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Example, JsonObject, Sample
 
 from .checkpoints import RESTORE_HINT
-from .files import CHECKSUM_PLACEHOLDER, add_checksum, read_file, read_verified, remove, write_file
+from .files import CHECKSUM_PLACEHOLDER, add_checksum, read_file, read_verified, remove, wrap_read_errors, write_file
 from .images import read_image_bytes
-from .sample_shards import list_shard, read_tensors, to_arrow
+from .sample_shards import extract_rows, list_shard, read_tensors, to_arrow
 
 logger = logging.getLogger(__name__)
 
@@ -79,11 +79,28 @@ class SampleStore:
         Returns:
             The samples as `list_samples` returns them, with their tensors left on disk.
         """
-        path = self._shard_path(round, shard)
         self._store_input_images(samples)
-        content = add_checksum(path, to_arrow(round, samples))
-        write_file(path, content)
-        return list_shard(path, shard)
+        return list_shard(self._write_shard(round, shard, to_arrow(round, samples)), shard)
+
+    def copy_samples(self, round: int, shard: int, samples: Sequence[Sample]) -> None:
+        """Write one shard from samples that are stored already, without decoding their images.
+
+        Args:
+            round: the number of the round, which must be theirs.
+            shard: the index of the shard.
+            samples: one or more samples that were listed from a single shard of any store.
+        """
+        locations = [sample.location for sample in samples if sample.location]
+        [file] = {location.file for location in locations}
+        self._store_input_images(samples)
+        with wrap_read_errors(str(file)):
+            content = extract_rows(file, [location.row for location in locations])
+        self._write_shard(round, shard, content)
+
+    def _write_shard(self, round: int, shard: int, content: bytes) -> Path:
+        path = self._shard_path(round, shard)
+        write_file(path, add_checksum(path, content))
+        return path
 
     def _store_input_images(self, samples: Sequence[Sample]) -> None:
         """Copy the input images into the store, so that the samples can be read without the user's files."""
@@ -317,7 +334,7 @@ class SampleStore:
             if not kept:
                 remove(self._shard_path(round, shard))
             elif len(kept) < len(samples):
-                self.write_samples(round, shard, read_tensors(kept))
+                self.copy_samples(round, shard, kept)
 
     def _read_selection(self, round: int) -> pa.Table:
         path = self._selection_path(round)

@@ -72,6 +72,6 @@ def _copy_shards(source: SampleStore, target: SampleStore, *, skip: Container[in
             continue
         samples = source.list_shard(BASE_ROUND, shard)
         if samples:
-            target.write_samples(BASE_ROUND, shard, read_tensors(samples))
+            target.copy_samples(BASE_ROUND, shard, samples)
             copied.append(shard)
     return copied

@@ -24,6 +24,7 @@ from raftdiff.functional.objectives import (
     compute_combined_reward,
 )
 from raftdiff.runtime.batches import AdaptiveBatcher, is_out_of_memory
+from raftdiff.storage.prefetch import ReadFn
 from raftdiff.storage.sample_shards import read_tensors
 
 from .requirements import find_inapplicable
@@ -192,6 +193,7 @@ def score_valid_samples(
     reward: Reward,
     batcher: AdaptiveBatcher,
     on_batch: Callable[[int], None] = lambda num_scored: None,
+    read: ReadFn = read_tensors,
 ) -> tuple[torch.Tensor, ScoringFailure | None]:
     """Return the values of scorable samples, [N] with NaN for failures, and the first of them."""
     _check_modality(samples, reward)
@@ -199,7 +201,7 @@ def score_valid_samples(
     order = sorted(range(len(samples)), key=lambda index: samples[index].size)  # so that few batches mix sizes
 
     def score_rows(rows: slice) -> list[float]:
-        batch = read_tensors([samples[index] for index in order[rows]])
+        batch = read([samples[index] for index in order[rows]])
         values = _score_isolating_failures(batch, reward, failures)
         on_batch(len(values))
         return values

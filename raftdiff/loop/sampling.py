@@ -267,24 +267,26 @@ def generate_missing(
 
     written_shards: dict[int, list[Sample]] = {}
 
-    def finish_write(shard: int, future: Future[list[Sample]]) -> None:
+    def finish_write(shard: int, generated: Sequence[Sample], future: Future[list[Sample]]) -> None:
         written_shards[shard] = future.result()
-        run.display.advance(len(written_shards[shard]))
-        score_remotely(written_shards[shard])
+        run.display.advance(len(generated))
+        pairs = zip(written_shards[shard], generated, strict=True)
+        score_remotely([replace(stored, image=sample.image) for stored, sample in pairs])  # which saves decoding them
 
     # A batch is written while the next one is generated.
     with (
         score_in_background(rewards, store, round, batch_size, stop) as score_remotely,
         ThreadPoolExecutor(1) as executor,
     ):
-        pending_write: tuple[int, Future[list[Sample]]] | None = None
+        pending_write: tuple[int, list[Sample], Future[list[Sample]]] | None = None
         for shard in local_shards:
             stop.check()
             samples = _generate_batch(sampler, generate, batches[shard])
             if pending_write is not None:
                 finish_write(*pending_write)
+                pending_write = None
                 release_memory()  # only between batches: training reuses what the last one frees
-            pending_write = (shard, executor.submit(store.write_samples, round, shard, samples))
+            pending_write = (shard, samples, executor.submit(store.write_samples, round, shard, samples))
             del samples
         if pending_write is not None:
             finish_write(*pending_write)

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from pathlib import Path
 from typing import Protocol
 
@@ -35,6 +35,7 @@ from raftdiff.storage.lock import RunLock
 from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
 from raftdiff.training.trainer import Trainer
+from raftdiff.verdict.diversity import Signature
 
 logger = logging.getLogger(__name__)
 
@@ -215,8 +216,11 @@ class Session:
         """The guidance scales of evaluations. The first one decides which round is best."""
         self.resume_step: int | None = None
         """If the time limit has cut the current round short, the step from which `resume` completes it."""
+        self.base_signatures: dict[Path, list[Signature]] = {}
+        """The signatures of the base model's held-out samples, by the folder of their store."""
         self.remote_copy = RemoteCopy(self.folder, run.config.remote_uri if self.is_main else None)
         self._lock = lock
+        self._open_evaluation_store = cache(open_evaluation_store)  # a store verifies each file only once
 
     @cached_property
     def trainer(self) -> Trainer:
@@ -245,7 +249,7 @@ class Session:
         """
         if guidance_scale is None:
             guidance_scale = self.guidance_scales[0]
-        return open_evaluation_store(self.folder, guidance_scale)
+        return self._open_evaluation_store(self.folder, guidance_scale)
 
     # -- progress and costs ---------------------------------------------------------------------------------------
 

@@ -8,7 +8,6 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 
 import numpy as np
-from accelerate import Accelerator
 
 from raftdiff.config.loading import load_saved_config
 from raftdiff.core.errors import ResumeError
@@ -24,29 +23,19 @@ from raftdiff.loop.run import LoggingDisplay, Run, Session
 from raftdiff.reward_models.scoring import BatchedFeatures, mask_inapplicable
 from raftdiff.runtime.batches import explain_out_of_memory
 from raftdiff.runtime.cost_tracker import count_training_passes
-from raftdiff.runtime.distributed import (
-    detect_lost_peers,
-    parallel_map,
-    shared_temporary_directory,
-)
-from raftdiff.runtime.interrupts import StopRequest, handle_stop_signals
+from raftdiff.runtime.distributed import detect_lost_peers, shared_temporary_directory
+from raftdiff.runtime.interrupts import handle_stop_signals
 from raftdiff.runtime.torch_state import default_torch_state
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.metrics import read_finished_reports
-from raftdiff.storage.sample_shards import read_tensors
 from raftdiff.storage.samples import SampleStore
-from raftdiff.verdict.diversity import (
-    Signature,
-    compute_diversity,
-    compute_signature,
-    group_by_prompt,
-    signature_distance,
-)
+from raftdiff.verdict.diversity import Signature, signature_distance
 from raftdiff.verdict.evaluation import CHANGE_WITHOUT_TRIGGER, compute_statistics, summarize_evaluation
 from raftdiff.verdict.validity import check_any_valid, check_finite
 from raftdiff.verdict.verdict import compute_run_verdict
 
 from .base_cache import cache_base_images
+from .distances import DistanceCollector, read_signatures
 from .held_out_pairs import add_pair_accuracy
 from .references import record_nearest_examples, restore_baseline, set_baselines
 
@@ -177,9 +166,9 @@ def _add_change_without_trigger(session: Session, round: int, evaluation: Evalua
     scale = evaluation.guidance_scale
     with session.stage(round, "evaluate", len(jobs)):
         samples = sampling.run_jobs(run, jobs, store, round, stop=session.stop, guidance_scale=scale)
-        base_samples = _load_base_samples(run, jobs, store, scale, session.stop)
-        signatures = [_compute_signatures(side, run.accelerator) for side in (samples, base_samples)]
-    distance_N = np.array(list(map(signature_distance, *signatures)))
+        base_signatures = _load_base_signatures(session, jobs, store, scale)
+        signatures = read_signatures(samples, run.accelerator) if round else base_signatures
+    distance_N = np.array(list(map(signature_distance, signatures, base_signatures)))
     change = {CHANGE_WITHOUT_TRIGGER: paired_interval(distance_N, clusters=[job.prompt.id for job in jobs])}
     gains = {**evaluation.gains, **change} if round else evaluation.gains
     return replace(evaluation, metrics={**evaluation.metrics, **change}, gains=gains)
@@ -210,17 +199,22 @@ def evaluate_all_scales(session: Session, round: int, base: Sequence[Evaluation]
                 check_finite(samples, run.config, trained_rounds=round)
             if is_base:
                 check_any_valid(samples)
-            values = scoring.compute_reward_values(run, samples, rewards, store, round, stop=stop)
-            base_samples = [] if is_base else _load_base_samples(run, jobs, store, scale, stop)
-            signatures = [_compute_signatures(side, run.accelerator) for side in (samples, base_samples)]
+            collector = DistanceCollector(samples, features)
+            values = scoring.compute_reward_values(
+                run, samples, rewards, store, round, stop=stop, on_read=collector.add
+            )
+            signatures, diversity = collector.gather()
+            if is_base:
+                session.base_signatures[store.paths.folder] = signatures
+            base_signatures = [] if is_base else _load_base_signatures(session, jobs, store, scale)
             evaluation = summarize_evaluation(
                 samples,
                 values,
                 weights=weights,
                 combine=run.config.combine,
-                statistics=compute_statistics(samples, *signatures),
+                statistics=compute_statistics(samples, signatures, base_signatures),
                 guidance_scale=scale,
-                diversity=_compute_prompt_diversity(samples, features, run.accelerator),
+                diversity=diversity,
                 kl=compute_text_log_ratios(run, samples, is_base=is_base, stop=stop),
                 judges=judges,
                 is_offline=run.algorithm.trains_on == "data",
@@ -249,32 +243,15 @@ def _find_judges(rewards: Sequence[WeightedReward], weights: Mapping[str, float]
     return names
 
 
-def _load_base_samples(
-    run: Run, jobs: Sequence[Sample], store: SampleStore, guidance_scale: float, stop: StopRequest
-) -> Sequence[Sample]:
-    """List the base model's held-out samples. Those that are corrupt or missing are generated again."""
+def _load_base_signatures(
+    session: Session, jobs: Sequence[Sample], store: SampleStore, guidance_scale: float
+) -> list[Signature]:
+    """Return the signatures of the base model's samples. Samples that are corrupt or missing are generated again."""
+    run = session.run
     is_complete = sampling.count_stored(jobs, store, 0, run.accelerator) == len(jobs)
     quiet_run = replace(run, display=LoggingDisplay())  # the progress bar does not count these
     with nullcontext() if is_complete else run.policy.reference():
-        return sampling.run_jobs(quiet_run, jobs, store, 0, stop=stop, guidance_scale=guidance_scale)
-
-
-def _compute_signatures(samples: Sequence[Sample], accelerator: Accelerator) -> list[Signature]:
-    def compute_for_sample(index: int) -> Signature:
-        [sample] = read_tensors([samples[index]])
-        return compute_signature(sample)
-
-    signatures = parallel_map(accelerator, range(len(samples)), compute_for_sample)
-    return [signatures[index] for index in range(len(samples))]
-
-
-def _compute_prompt_diversity(
-    samples: Sequence[Sample], features: Features | None, accelerator: Accelerator
-) -> dict[str, float]:
-    """Compute the diversity of the samples of each prompt, by the prompt's id."""
-    groups = group_by_prompt(samples)
-
-    def compute_for_prompt(prompt_id: str) -> float:
-        return compute_diversity(read_tensors(groups[prompt_id]), features)
-
-    return parallel_map(accelerator, list(groups), compute_for_prompt)
+        samples = sampling.run_jobs(quiet_run, jobs, store, 0, stop=session.stop, guidance_scale=guidance_scale)
+    if not is_complete or store.paths.folder not in session.base_signatures:
+        session.base_signatures[store.paths.folder] = read_signatures(samples, run.accelerator)
+    return session.base_signatures[store.paths.folder]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import io
 import os
 from pathlib import Path
 
@@ -12,7 +13,7 @@ from PIL import Image
 from raftdiff.core.errors import DataError, short_repr
 from raftdiff.core.types import InputImage, Prompt
 from raftdiff.storage.files import get_cache_path, wrap_read_errors, write_file
-from raftdiff.storage.images import read_image_bytes, to_png
+from raftdiff.storage.images import read_image_bytes
 
 from .images import decode_image, read_image_size, to_tensor
 from .rows import find_file, resolve_content
@@ -69,11 +70,18 @@ def store_input_image(
     """
     if isinstance(image, Image.Image):
         image = to_tensor(image)
-    data = image if isinstance(image, bytes) else to_png(image)
+    data = image if isinstance(image, bytes) else _encode_for_hashing(image)
     stored = _make_input_image(data, folder / hashlib.sha256(data).hexdigest(), where)
     if not stored.file.exists():
         write_file(stored.file, data)
     return stored
+
+
+def _encode_for_hashing(image: torch.Tensor) -> bytes:
+    """Encode an image as PNG. The ids and seeds of prompts depend on these bytes, so they must not follow `to_png`."""
+    file = io.BytesIO()
+    Image.fromarray(image.permute(1, 2, 0).contiguous().numpy()).save(file, "PNG", compress_level=1)
+    return file.getvalue()
 
 
 def list_input_images(prompt: Prompt) -> list[InputImage]:

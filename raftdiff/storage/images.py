@@ -3,27 +3,45 @@
 from __future__ import annotations
 
 import io
+import struct
+import zlib
 from collections.abc import Sequence
 
 import numpy as np
 import torch
-from PIL import Image
-from PIL.PngImagePlugin import PngImageFile
+from PIL.PngImagePlugin import PngImageFile, putchunk
 
 from raftdiff.core.types import InputImage
 
 from .files import wrap_read_errors
 
+PNG_SIGNATURE = b"\x89PNG\r\n\x1a\n"
+UP_FILTER = 2  # a row is stored as its difference from the row above
+
 
 def to_png(image: torch.Tensor) -> bytes:
     """Encode an image or a video as PNG.
 
+    Pillow tries five filters on each row, and cannot be told to use one. With one, encoding takes a third of the time
+    and decoding half, and the file is about as small.
+
     Args:
         image: uint8 [3, height, width], or [frames, 3, height, width], on the CPU. Frames are stacked vertically.
     """
+    width = image.shape[-1]
+    channels = np.moveaxis(image.numpy(), -3, 0)
+    rows = np.stack(list(channels), axis=-1).reshape(-1, 3 * width)
+    filtered = np.empty((len(rows), 1 + 3 * width), np.uint8)
+    filtered[:, 0] = UP_FILTER
+    filtered[0, 1:] = rows[0]
+    np.subtract(rows[1:], rows[:-1], out=filtered[1:, 1:])
+    compressor = zlib.compressobj(level=1, memLevel=9, strategy=zlib.Z_RLE)
+
     file = io.BytesIO()
-    rows = image.movedim(-3, -1).reshape(-1, image.shape[-1], 3)
-    Image.fromarray(rows.contiguous().numpy()).save(file, "PNG", compress_level=1)
+    file.write(PNG_SIGNATURE)
+    putchunk(file, b"IHDR", struct.pack(">IIBBBBB", width, len(rows), 8, 2, 0, 0, 0))  # 8-bit RGB, not interlaced
+    putchunk(file, b"IDAT", compressor.compress(filtered.data), compressor.flush())
+    putchunk(file, b"IEND")
     return file.getvalue()
 
 
@@ -34,9 +52,10 @@ def from_png(data: bytes, shape: Sequence[int]) -> torch.Tensor:
         A uint8 tensor of that shape.
     """
     with PngImageFile(io.BytesIO(data)) as image:  # Image.open rejects long videos as decompression bombs
-        rows = torch.from_numpy(np.array(image))
+        rows = np.asarray(image)
     *frames, _, height, width = shape
-    return rows.view(*frames, height, width, 3).movedim(-1, -3).contiguous()
+    # NumPy transposes, because torch would start a pool of threads in each thread that decodes.
+    return torch.from_numpy(np.moveaxis(rows.reshape(*frames, height, width, 3), -1, -3).copy())
 
 
 def read_image_bytes(image: InputImage) -> bytes:

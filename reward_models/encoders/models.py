@@ -88,13 +88,19 @@ class ImageEncoder(Features):
         Returns:
             L2-normalized embeddings, float32 [B, D] on the CPU.
         """
+        starts = range(0, len(images), batch_size)
+        return torch.cat([self._embed_batch(images[start : start + batch_size]) for start in starts])
+
+    def _embed_batch(self, images: Sequence[torch.Tensor] | torch.Tensor) -> torch.Tensor:
+        inputs = [self.preprocess(image) for image in images]
 
         def encode(indices: Sequence[int]) -> torch.Tensor:
-            pixels = torch.stack([self.preprocess(images[index]) for index in indices])
+            pixels = torch.stack([inputs[index] for index in indices])
             return _normalize(self._encode_images(pixels.to(self._device, self._dtype)))
 
-        keys = [_hash_image(image) for image in images]
-        return _embed_with_cache(self._image_embeddings, keys, encode, batch_size, self._image_batcher)
+        # Hashing a large image would take as long as resizing it.
+        keys = [hashlib.blake2b(pixels.cpu().numpy().tobytes()).digest() for pixels in inputs]
+        return _embed_with_cache(self._image_embeddings, keys, encode, len(inputs), self._image_batcher)
 
     def __call__(self, samples: Sequence[Sample], batch_size: int = 32) -> torch.Tensor:
         """Embed the images of samples. See `ImageEncoder.image_features`."""
@@ -168,11 +174,6 @@ class ClipEncoder(ImageEncoder):
 
 def _normalize(features: torch.Tensor) -> torch.Tensor:
     return F.normalize(features.float(), dim=-1).cpu()
-
-
-def _hash_image(image: torch.Tensor) -> bytes:
-    content = f"{image.shape}".encode() + image.cpu().numpy().tobytes()
-    return hashlib.blake2b(content).digest()
 
 
 def _make_batcher(inputs: str) -> AdaptiveBatcher:

@@ -6,21 +6,24 @@ import base64
 import io
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import lru_cache
 
 import torch
 from PIL import Image, ImageOps
 
 from raftdiff.core.reward import split_frames
-from raftdiff.core.types import Prompt, Sample
+from raftdiff.core.types import Prompt, Sample, SampleLocation
 from raftdiff.data.images import to_tensor
 from raftdiff.data.input_images import list_input_images, open_input_image
+from raftdiff.storage.files import describe_file
 from raftdiff.storage.sample_shards import read_tensors
 
 SMALL_SIDE = 128  # images up to this size are embedded as PNG and upscaled without smoothing
 MAX_SIDE = 512  # larger images are scaled down to this size
 MAX_GRID_SIDE = 2048  # pixels: the longer side of `make_pair_grid`
 NUM_VIDEO_FRAMES = 4  # evenly spaced
+MAX_CACHED_VIEWS = 256  # several reports' worth, of about 50 kB each
 
 
 def make_image_grid(images: Sequence[torch.Tensor], columns: int, *, scale: int = 1, gap: int = 2) -> Image.Image:
@@ -47,7 +50,7 @@ def make_image_grid(images: Sequence[torch.Tensor], columns: int, *, scale: int 
 
 
 def _to_pil(image: torch.Tensor) -> Image.Image:
-    return Image.fromarray(image.permute(1, 2, 0).numpy())
+    return Image.merge("RGB", [Image.fromarray(channel) for channel in image.numpy()])
 
 
 def make_frame_strip(sample: Sample) -> torch.Tensor:
@@ -90,7 +93,7 @@ def make_thumbnail(sample: Sample) -> Image.Image:
     """
     [sample] = read_tensors([sample])
     image = _to_pil(make_frame_strip(sample))
-    image.thumbnail((MAX_SIDE, MAX_SIDE))
+    image.thumbnail((MAX_SIDE, MAX_SIDE), reducing_gap=1.0)  # averaging blocks of pixels is five times as fast
     return image
 
 
@@ -98,7 +101,23 @@ def view_sample(sample: Sample) -> SampleView:
     """Prepare the image or text of a sample for an HTML template."""
     if sample.image is None:
         return SampleView(text=sample.text or "")
-    return embed_image(make_thumbnail(sample))
+    if sample.location is None or not sample.image.is_meta:
+        return embed_image(make_thumbnail(sample))
+    return _view_stored_image(_StoredImage(sample.location, describe_file(sample.location.file), sample))
+
+
+@dataclass(frozen=True)
+class _StoredImage:
+    """A sample as a cache key, which changes when its file does."""
+
+    location: SampleLocation
+    file_state: bytes
+    sample: Sample = field(compare=False)
+
+
+@lru_cache(maxsize=MAX_CACHED_VIEWS)  # the report is written after each round, mostly with the same images
+def _view_stored_image(image: _StoredImage) -> SampleView:
+    return embed_image(make_thumbnail(image.sample))
 
 
 def view_input_images(prompt: Prompt) -> list[SampleView]:
@@ -119,7 +138,7 @@ def embed_image(image: Image.Image) -> SampleView:
     image_format = "png" if is_small else "webp"
     image.thumbnail((MAX_SIDE, MAX_SIDE))
     buffer = io.BytesIO()
-    image.save(buffer, image_format, quality=88)
+    image.save(buffer, image_format, quality=88, method=2)  # twice as fast as WebP's default, and about as small
     encoded = base64.b64encode(buffer.getvalue()).decode()
     return SampleView(data_url=f"data:image/{image_format};base64,{encoded}", small=is_small)
 

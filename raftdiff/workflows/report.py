@@ -10,7 +10,7 @@ from raftdiff.reporting.result import Result
 from raftdiff.runtime.checks import read_checks
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.metrics import read_finished_reports
-from raftdiff.storage.samples import SampleStore
+from raftdiff.storage.samples import SampleStore, open_evaluation_store
 
 from .runs import RunLike, resolve_run_config
 
@@ -48,5 +48,6 @@ def rewrite_report(run: RunLike) -> Result:
             f"no checkpoint in {config.folder} records how to load the adapter, or whether evaluation prompts were "
             "trained on, so the report shows neither"
         )
-    write_run_report(result, SampleStore(config.folder), warn=notes.append)
+    evaluation_store = open_evaluation_store(config.folder, result.base[0].guidance_scale)
+    write_run_report(result, SampleStore(config.folder), evaluation_store, warn=notes.append)
     return replace(result, notes=tuple(notes))

@@ -195,7 +195,8 @@ def publish_round(session: Session, report: RoundReport, earlier: Sequence[Round
         discard_old_samples(session, reports, first_round=find_first_needed_round(session, earlier))
         if session.report_budget.is_available:
             with session.report_budget.spend(), _log_write_errors("the report", run.display.log):
-                write_run_report(_build_result(run, reports), session.store, warn=run.display.log)
+                result = _build_result(run, reports)
+                write_run_report(result, session.store, session.open_evaluation_store(), warn=run.display.log)
         _log_to_tracker(run.tracker, report, session.open_evaluation_store())
         session.remote_copy.update()
     session.wait_for_everyone()
@@ -320,7 +321,7 @@ def finish_run(session: Session, reports: Sequence[RoundReport], *, failed_stage
         result = replace(result, comfyui_path=_export_for_comfyui(session, result.exported.round, notes.append))
         notes += _export_adapter(run, result, session.open_evaluation_store(), failed_stage)
         with _log_write_errors("the report", notes.append):
-            write_run_report(result, session.store, warn=run.display.log)
+            write_run_report(result, session.store, session.open_evaluation_store(), warn=run.display.log)
         for note in notes:
             run.display.log(note)
     session.wait_for_everyone()

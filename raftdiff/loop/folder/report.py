@@ -9,21 +9,23 @@ from raftdiff.loop.stored_scores import build_combination, describe_missing_data
 from raftdiff.reporting.report import write_report
 from raftdiff.reporting.result import Result
 from raftdiff.storage.reference_matches import MatchStore
-from raftdiff.storage.samples import SampleStore, open_evaluation_store
+from raftdiff.storage.samples import SampleStore
 
 
-def write_run_report(result: Result, store: SampleStore, *, warn: Callable[[str], None]) -> None:
+def write_run_report(
+    result: Result, store: SampleStore, evaluation_store: SampleStore, *, warn: Callable[[str], None]
+) -> None:
     """Write report.html from the stored samples and scores.
 
     Args:
         result: the result of the run so far.
         store: the store of the run's training samples.
+        evaluation_store: the store of its held-out samples, at the first guidance scale.
         warn: called with one line for each round or evaluation whose samples or scores are incomplete.
 
     Raises:
         StorageError: the report cannot be written.
     """
-    evaluation_store = open_evaluation_store(result.folder, result.base[0].guidance_scale)
     base_samples = evaluation_store.list_samples(0)
     aligned_samples = evaluation_store.list_samples(result.exported.round)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from itertools import chain, compress, islice
 from typing import NamedTuple
 
@@ -235,12 +236,17 @@ def _score_isolating_failures(samples: Sequence[Sample], reward: Reward, failure
 def _score_batch(samples: Sequence[Sample], reward: Reward) -> torch.Tensor:
     """Call the reward once. The score of a video is the mean over its scored frames."""
     frames_by_sample = [split_frames(sample, reward.frames) for sample in samples]
-    frames = list(chain.from_iterable(frames_by_sample))
+    frames = [_copy_image(frame) for frame in chain.from_iterable(frames_by_sample)]
     value_N = convert_scores(reward.score(frames), len(frames), reward.name)
     reward.scorings += len(samples)
     frame_counts = [len(sample_frames) for sample_frames in frames_by_sample]
     values_by_sample = value_N.detach().cpu().split(frame_counts)
     return torch.stack([value_F.mean() for value_F in values_by_sample])
+
+
+def _copy_image(sample: Sample) -> Sample:
+    """Rewards share the decoded images, so one that draws on an image must get its own."""
+    return sample if sample.image is None else replace(sample, image=sample.image.clone())
 
 
 def check_failures(

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import replace
 
 from raftdiff.core.types import Sample
 
@@ -41,11 +40,7 @@ def prefetch(samples: Sequence[Sample]) -> Iterator[ReadFn]:
     futures: dict[str, Future[list[Sample]]] = {}
 
     def get_loaded(sample: Sample) -> Sample:
-        if sample.id not in futures:
-            return sample
-        [loaded] = futures[sample.id].result()
-        # A reward that modifies its image must not affect the next one.
-        return replace(loaded, image=None if loaded.image is None else loaded.image.clone())
+        return futures[sample.id].result()[0] if sample.id in futures else sample
 
     try:
         for sample in filter(_count_unread_bytes, samples):

@@ -30,8 +30,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel, P
 from raftdiff.assembly.build import build
 from raftdiff.config.loading import parse_config
 from raftdiff.functional.intervals import seeds_interval
+from raftdiff.loop.context import Display
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.loop.run import Display
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.runtime.programs import configure_logging
 

@@ -17,7 +17,7 @@ from diffusers import UNet2DConditionModel
 
 from raftdiff.assembly.build import build
 from raftdiff.config.schema import RunConfig
-from raftdiff.loop.evaluation.evaluation import evaluate_base
+from raftdiff.loop.evaluation.interim import evaluate_base
 from raftdiff.loop.folder.checkpointing import save_checkpoint
 from raftdiff.loop.folder.publishing import publish_base
 from raftdiff.loop.run import Session
@@ -69,7 +69,7 @@ def measure(width: int, output: Path) -> dict[str, int]:
     widths = [width] * len(pipeline.unet.config.block_out_channels)
     pipeline.unet = UNet2DConditionModel.from_config(pipeline.unet.config, block_out_channels=widths)
     session = Session(build(config, pipeline=pipeline), StopRequest())
-    trainer = session.trainer
+    trainer = session.learner.trainer
     reports = [publish_base(session, evaluate_base(session))]
     for parameter in trainer.parameters:
         parameter.grad = torch.zeros_like(parameter)

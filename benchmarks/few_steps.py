@@ -24,10 +24,8 @@ from raftdiff.assembly.build import build
 from raftdiff.config.comparison import merge_settings
 from raftdiff.core.types import Evaluation
 from raftdiff.data.prompts import load_prompts
-from raftdiff.loop.evaluation.evaluation import evaluate_base
-from raftdiff.loop.run import Session
+from raftdiff.loop.evaluation.evaluate import evaluate
 from raftdiff.reporting.outcomes import RunOutcome, group_by_method
-from raftdiff.runtime.interrupts import handle_stop_signals
 from raftdiff.storage.files import publish_folder, write_file
 from raftdiff.storage.sample_shards import read_tensors
 from tools.shapes.fit import fit
@@ -147,8 +145,16 @@ def evaluate_model(folder: Path, model: str, steps: int, guidance_scale: float) 
         "evaluation.held_out_rewards": HELD_OUT_REWARDS,
     }
     config = configure_preset("shapes-aesthetic", str(folder), f"{Path(model).name}-{steps}-steps", settings)
-    with handle_stop_signals() as stop:
-        [evaluation] = evaluate_base(Session(build(config, trains=False), stop))
+    run = build(config, trains=False)
+    [evaluation] = evaluate(
+        run.policy,
+        run.rewards,
+        run.held_out,
+        run.config,
+        held_out_rewards=run.held_out_rewards,
+        round=0,
+        folder=config.folder,
+    ).base
     return evaluation
 
 

@@ -1,89 +1,45 @@
-"""RAFT with a baseline from public parts, without a run folder or a configuration file.
+"""The loop of `raftdiff.align` without its run folder. It ends with the same weights.
 
-    python examples/minimal_raft.py my-lora
-
-It aligns the built-in toy model with its aesthetic reward, in about a minute on a laptop. `raftdiff.align` has the
-same kind of loss, and also finds the learning rate, evaluates each round, and resumes.
+python examples/minimal_raft.py my-lora          # the toy image model, in about a minute
+python examples/minimal_raft.py my-lora text     # the toy language model
 """
 
 import sys
-from itertools import product
 from pathlib import Path
-
-import torch
-from diffusers import DiffusionPipeline
 
 import raftdiff
 
-SHAPES = [f"a {color} {shape}" for color, shape in product(("red", "green", "blue"), ("circle", "square", "cross"))]
-PROMPTS = [raftdiff.Prompt(text=text) for text in SHAPES]
-HELD_OUT = [raftdiff.Prompt(text=text) for text in ("a yellow triangle", "a purple circle", "a red triangle")]
-NUM_ROUNDS = 2
-NUM_CANDIDATES = 8  # for each prompt
-NUM_EPOCHS = 24  # each is one step here, because all pairs fit into a batch
+IMAGE = {
+    "prompts": "shapes:open/144",
+    "rewards": ["shapes-rating"],
+    "sampling": {"samples_per_prompt": 4, "batch_size": 32, "num_inference_steps": 10, "guidance_scale": 5.0},
+}
+TEXT = {
+    "model": {"modality": "text", "path": "shapes"},
+    "prompts": "shapes-text:translation/400",
+    "rewards": ["shapes-translation"],
+    "sampling": {"max_new_tokens": 32, "batch_size": 128},
+}
 
 
-def select_pairs(policy: raftdiff.DiffusionPolicy, reward: raftdiff.Reward, round: int) -> list[raftdiff.Sample]:
-    """Return the best candidate of each prompt, followed by the worst of each."""
-    winners = []
-    losers = []
-    for index, prompt in enumerate(PROMPTS):
-        first_seed = (round * len(PROMPTS) + index) * NUM_CANDIDATES
-        candidates = policy.sample([prompt] * NUM_CANDIDATES, range(first_seed, first_seed + NUM_CANDIDATES))
-        reward_K = reward.score(candidates)
-        winners.append(candidates[int(reward_K.argmax())])
-        losers.append(candidates[int(reward_K.argmin())])
-    return winners + losers
-
-
-def train(
-    policy: raftdiff.DiffusionPolicy, optimizer: torch.optim.Optimizer, samples: list[raftdiff.Sample], round: int
-) -> None:
-    """Train towards the winners and away from the losers. Both samples of a pair get the same noise."""
-    num_pairs = len(samples) // 2
-    sign_B = torch.tensor([1.0] * num_pairs + [-1.0] * num_pairs, device=policy.device)
-    generator = torch.Generator().manual_seed(round)
-    pair_indices = 2 * list(range(num_pairs))
-    noises = [policy.draw_noise(samples[:num_pairs], generator).rows(pair_indices) for _ in range(NUM_EPOCHS)]
-    with torch.no_grad():
-        old_predictions = [policy.denoise(samples, noise).prediction for noise in noises]
-
-    for noise, old_prediction in zip(noises, old_predictions, strict=True):
-        output = policy.denoise(samples, noise)
-        loss_B = raftdiff.signed_denoising_loss(output.prediction, old_prediction, output.target, sign_B)
-        loss_B.mean().backward()
-        optimizer.step()
-        optimizer.zero_grad()
-
-
-def evaluate(policy: raftdiff.DiffusionPolicy, reward: raftdiff.Reward) -> float:
-    """Return the mean reward on the held-out prompts, always with the same seeds."""
-    prompts = HELD_OUT * 8
-    return float(reward.score(policy.sample(prompts, range(len(prompts)))).mean())
-
-
-def main(output: Path) -> list[float]:
-    """Train and export a LoRA. Return the held-out reward before the first round and after each."""
-    pipeline = DiffusionPipeline.from_pretrained(raftdiff.model_path("shapes", "pipeline"))
-    policy = raftdiff.DiffusionPolicy(
-        pipeline,
-        raftdiff.AdapterConfig(targets="linear"),
-        num_inference_steps=10,
-        guidance_scale=3.0,
-        timesteps="high-noise",
-        caption_dropout=0.0,
-    )
-    reward = raftdiff.AestheticReward(head="shapes", model="shapes")
-    optimizer = torch.optim.AdamW(policy.parameters(), lr=5e-4)
-
-    rewards = [evaluate(policy, reward)]
-    for round in range(1, NUM_ROUNDS + 1):
-        train(policy, optimizer, select_pairs(policy, reward, round), round)
-        rewards.append(evaluate(policy, reward))
-        print(f"round {round}: held-out reward {rewards[0]:.2f} -> {rewards[-1]:.2f}")
-    policy.export(output)
-    return rewards
+def train(config: raftdiff.RunConfig, output: Path) -> raftdiff.PolicyEvaluation:
+    """Train a LoRA, export it, and compare it with the base model."""
+    run = raftdiff.build(config)  # loads the model and the rewards, and fills in the default recipe
+    policy, config = run.policy, run.config
+    with run.offloading:
+        base_samples = raftdiff.sample_held_out(policy, run.held_out, config)
+        learner = raftdiff.Learner(policy, run.algorithm, config, base_samples)
+        for round in range(1, config.rounds + 1):
+            with learner.use_ema():
+                samples = raftdiff.sample_candidates(policy, run.prompts, config, round)
+            groups = raftdiff.score_groups(samples, run.rewards, config)
+            metrics = learner.update(groups)  # select, step, rescale, average
+            print(f"round {round}: drift {metrics['drift']:.3f}, step {metrics['step_scale']:.2f}")
+        with learner.use_ema():
+            policy.export(output)
+            return raftdiff.evaluate(policy, run.rewards, run.held_out, config)
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    settings = TEXT if "text" in sys.argv[2:] else IMAGE
+    print(train(raftdiff.RunConfig(rounds=3, **settings), Path(sys.argv[1])).verdict.summary)

@@ -1,90 +1,81 @@
-"""A custom algorithm: rank-weighted training.
+"""A custom algorithm: pairs of a better and a worse image, weighted by their ranks.
 
-It trains on the better half of each prompt's samples, weighted by rank as in CMA-ES (Hansen, arXiv 1604.00772). Only
-the order of the rewards matters, so squaring them or adding an outlier does not change the weights.
+Only the order of the rewards matters, so squaring them or adding an outlier does not change the weights.
 
     python examples/my_algorithm.py                      # aligns the toy model with it: runs/my-algorithm
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
-from typing import Annotated
+from typing import Annotated, Any
 
 import torch
 from pydantic import Field
 from pydantic.dataclasses import dataclass
 
 import raftdiff
-from raftdiff import Algorithm, Batch, Example, Group, Phase, Policy, RunConfig
+from raftdiff import Algorithm, Batch, Example, Group, ImagePolicy, Phase, RunConfig
 
 
 @dataclass(frozen=True, kw_only=True)
 class RankWeighted(Algorithm):
-    """Fine-tune on the best half of the model's own samples, weighted by their rank within the prompt."""
+    """Train towards the better images of each prompt and away from the worse ones, weighted by rank alone."""
 
-    fraction: Annotated[float, Field(gt=0, le=1)] = 0.5
-    """Fraction of each prompt's scored samples to train on."""
+    decay: Annotated[float, Field(gt=0, le=1)] = 0.5
+    """The weight of each further pair of a prompt, relative to the one before."""
 
+    supported_policies = (ImagePolicy,)
     min_samples_per_prompt = 2
+    baseline = True  # each example is a pair, and the loss needs the weights from the start of the round
+
+    @classmethod
+    def recipe(cls, config: RunConfig) -> dict[str, Any]:
+        """Take the defaults of losses that compare good and bad images."""
+        return raftdiff.CONTRASTIVE | {"training.epochs": 2}
 
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
-        """Select the best `fraction` of each prompt's samples, but at least one.
-
-        Args:
-            groups: the scored samples, grouped by prompt.
-            round: unused.
-            seed: unused, because the selection is deterministic.
-            phase: unused.
-
-        Returns:
-            The training examples. Their weights are positive, with a mean of 1 for each prompt.
-        """
+        """Pair the best image of each prompt with the worst, the second best with the second worst, and so on."""
         examples = []
         for group in groups:
-            examples.extend(self._weight_by_rank(group))
+            ranked = raftdiff.rank_group(group)
+            for rank, (winner, loser) in enumerate(zip(ranked, reversed(ranked), strict=True)):
+                if winner.reward > loser.reward:
+                    others = (Example(sample=loser.sample),)
+                    examples.append(Example(sample=winner.sample, weight=self.decay**rank, others=others))
         return examples
 
-    def _weight_by_rank(self, group: Group) -> list[Example]:
-        num_selected = max(1, int(self.fraction * len(group.scored)))
-        best = raftdiff.select_best_per_group([group], keep=num_selected)
-        weights = [math.log(len(best) + 0.5) - math.log(rank) for rank in range(1, len(best) + 1)]
-        total_weight = math.fsum(weights)
-        return [
-            Example(sample=scored.sample, weight=weight * len(weights) / total_weight)
-            for scored, weight in zip(best, weights, strict=True)
-        ]
+    def loss(self, policy: ImagePolicy, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
+        """Move the prediction towards the winner, and equally far away from the loser."""
+        samples = [*batch.samples, *batch.losers]
+        noise = batch.noise.rows(2 * list(range(len(batch.examples))))  # both images of a pair get the same noise
+        with torch.no_grad(), batch.use_old_policy():
+            old_prediction = policy.denoise(samples, noise).prediction
+        output = policy.denoise(samples, noise)
+        sign_N = torch.cat([torch.ones_like(batch.weight_B), -torch.ones_like(batch.weight_B)])
+        loss_N = raftdiff.signed_denoising_loss(output.prediction, old_prediction, output.target, sign_N)
+        winner_loss_B, loser_loss_B = loss_N.chunk(2)
+        return batch.weight_B * (winner_loss_B + loser_loss_B), {"winner_loss": winner_loss_B.detach()}
 
-    def loss(self, policy: Policy, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-        """Compute the weighted loss of each sample.
+    def passes(self, steps: int) -> float:
+        """Count 3 for the pass with gradients, and 1 for that of the old weights."""
+        return 3 + 1
 
-        Args:
-            policy: the model to train.
-            batch: B of the selected examples, with their noise.
 
-        Returns:
-            The losses, [B], and the metrics to log.
-        """
-        loss_B = policy.per_sample_loss(batch.samples, batch.noise)
-        return raftdiff.weighted_loss(loss_B, batch.weight_B)
+SETTINGS = {
+    "name": "my-algorithm",
+    "rounds": 6,
+    "algorithm": {"name": "my_algorithm:RankWeighted", "options": {"decay": 0.25}},
+    "prompts": {"source": "shapes:single/256/1", "per_round": 8},
+    "rewards": ["shapes-rating"],
+    "sampling": {"samples_per_prompt": 4, "batch_size": 32, "num_inference_steps": 10, "guidance_scale": 5.0},
+    "evaluation": {"prompts": "shapes:single/32/2", "seeds_per_prompt": 2, "every": 6, "other_prompts": []},
+}
 
 
 def main() -> None:
     """Align the toy model with the algorithm."""
-    config = RunConfig.model_validate(
-        {
-            "name": "my-algorithm",
-            "rounds": 2,
-            "algorithm": {"name": "my_algorithm:RankWeighted", "options": {"fraction": 0.25}},
-            "prompts": {"source": "shapes:single/256/1", "per_round": 64},
-            "rewards": [{"name": "clip", "options": {"model": "shapes"}}],
-            "sampling": {"batch_size": 64, "num_inference_steps": 12, "guidance_scale": 1.0},
-            "training": {"learning_rate": 1e-3, "batch_size": 32, "steps": 60},
-            "adapter": {"targets": "all"},
-            "evaluation": {"prompts": "shapes:single/64/2", "held_out_rewards": [{"name": "shapes-oracle"}]},
-        }
-    )
+    config = RunConfig.model_validate(SETTINGS)
     with raftdiff.create_display(config) as display:
         run = raftdiff.build(config, allow_code=True, display=display)
         result = raftdiff.run_rounds(run)

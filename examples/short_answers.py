@@ -23,10 +23,9 @@ from experiment import console, print_results, run_experiment
 from peft import LoraConfig
 from transformers import PrinterCallback, TrainerCallback, TrainerControl, TrainerState
 
-from raftdiff import CompareConfig, RunConfig, Sample, SampleReward, build, compare_methods, create_display
+from raftdiff import CompareConfig, RunConfig, Sample, SampleReward, build, compare_methods, create_display, evaluate
 from raftdiff.config.comparison import MAX_ROUNDS
 from raftdiff.config.overrides import override_config
-from raftdiff.loop.evaluation.evaluation import evaluate_policy
 from raftdiff.reporting.comparison import MethodResult, write_results
 from raftdiff.reporting.outcomes import group_by_method
 
@@ -268,9 +267,12 @@ def main(output: str, seeds: Sequence[int]) -> None:
             algorithm={"name": "raft", "options": {}},
             adapter={"init_from": str(folder), "reference": "base"},
         )
-        [base], [aligned] = evaluate_policy(build(eval_config, rewards=REWARDS))
-        base_values.append(base.per_sample)
-        aligned_values.append(aligned.per_sample)
+        built = build(eval_config, rewards=REWARDS)
+        result = evaluate(
+            built.policy, built.rewards, built.held_out, built.config, held_out_rewards=built.held_out_rewards
+        )
+        base_values.append(result.base[0].per_sample)
+        aligned_values.append(result.aligned[0].per_sample)
 
     num_prompts = len(build_questions(held_out=True))
     mean_costs = {name: fmean(cost[name] for cost in costs) for name in costs[0]}

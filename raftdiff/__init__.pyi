@@ -6,6 +6,7 @@ from .assembly.build import build as build
 from .config.comparison import CompareConfig as CompareConfig
 from .config.loading import load_config as load_config
 from .config.loading import load_saved_config as load_saved_config
+from .config.recipes import CONTRASTIVE as CONTRASTIVE
 from .config.schema import AdapterConfig as AdapterConfig
 from .config.schema import RewardConfig as RewardConfig
 from .config.schema import RunConfig as RunConfig
@@ -14,6 +15,7 @@ from .core.errors import ConfigError as ConfigError
 from .core.errors import DataError as DataError
 from .core.errors import RaftdiffError as RaftdiffError
 from .core.errors import WeightsError as WeightsError
+from .core.policy import ImagePolicy as ImagePolicy
 from .core.policy import Policy as Policy
 from .core.registry import model_path as model_path
 from .core.reward import DifferentiableReward as DifferentiableReward
@@ -34,7 +36,13 @@ from .core.types import ScoredSample as ScoredSample
 from .functional.losses import signed_denoising_loss as signed_denoising_loss
 from .functional.losses import weighted_loss as weighted_loss
 from .functional.preferences import fit_objective_weights as fit_objective_weights
+from .functional.selection import rank_group as rank_group
 from .functional.selection import select_best_per_group as select_best_per_group
+from .loop.evaluation.evaluate import PolicyEvaluation as PolicyEvaluation
+from .loop.evaluation.evaluate import evaluate as evaluate
+from .loop.in_memory import sample_candidates as sample_candidates
+from .loop.in_memory import sample_held_out as sample_held_out
+from .loop.in_memory import score_groups as score_groups
 from .loop.rounds import run_rounds as run_rounds
 from .loop.run import Run as Run
 from .loop.stored_scores import build_combination as build_combination
@@ -52,6 +60,7 @@ from .reward_models.judges.judge import ModelJudge as ModelJudge
 from .storage.metrics import read_metrics as read_metrics
 from .storage.sample_shards import read_tensors as read_tensors
 from .storage.samples import SampleStore as SampleStore
+from .training.learner import Learner as Learner
 from .workflows.compare import compare_methods as compare_methods
 from .workflows.evaluate import evaluate_lora as evaluate_lora
 from .workflows.export import export_lora as export_lora

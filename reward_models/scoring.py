@@ -54,6 +54,7 @@ def score_samples(
     rewards: Sequence[WeightedReward],
     *,
     combine: CombineMethod = "standardized",
+    batch_size: int = 32,
     max_failed: float | None = 0.25,
 ) -> list[ScoredSample]:
     """Score samples with each reward in this process, and combine the rewards. Nothing is stored.
@@ -62,6 +63,7 @@ def score_samples(
         samples: the samples of one round.
         rewards: the rewards with their weights.
         combine: how to combine the rewards.
+        batch_size: the number of samples for each call of a reward.
         max_failed: the fraction of the valid samples, in [0, 1], on which each reward may fail. With None, failures
             are neither limited nor logged.
 
@@ -73,7 +75,7 @@ def score_samples(
     values = {}
     for weighted in rewards:
         reward = weighted.reward
-        values[reward.name] = score_in_batches(samples, reward, max_failed=max_failed)
+        values[reward.name] = score_in_batches(samples, reward, batch_size=batch_size, max_failed=max_failed)
     combination = RewardCombination(weights=weights, method=combine)
     return combine_rewards(samples, values, combination, mask_inapplicable(samples, rewards))
 

@@ -58,7 +58,7 @@ class InPlaceConv2d(lora.Conv2d):
         return output
 
 
-IN_PLACE_CLASSES = {lora.Linear: InPlaceLinear, lora.Conv2d: InPlaceConv2d}
+IN_PLACE_CLASSES: dict[type, type[torch.nn.Module]] = {lora.Linear: InPlaceLinear, lora.Conv2d: InPlaceConv2d}
 
 
 def use_in_place_layers(model: torch.nn.Module) -> None:

@@ -23,7 +23,7 @@ from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.policy import ImagePolicy, Policy
 from raftdiff.core.types import Batch, Example, Group, Sample, ScoredSample, TrainingNoise
 from raftdiff.functional.losses import signed_denoising_loss, weighted_loss
-from raftdiff.functional.selection import Key, find_tied_for_last, reward_key
+from raftdiff.functional.selection import Key, find_tied_for_last, pair_by_gap, reward_key
 from raftdiff.runtime.memory import to_device
 
 logger = logging.getLogger(__name__)
@@ -102,8 +102,6 @@ class Imitation(Algorithm):
     ) -> list[Example]:
         """Pair the best sample of each prompt with its worst, the second best with the second worst, and so on.
 
-        A close pair says little, so each is weighted by its gap, relative to that between the best and the worst.
-
         Args:
             examples: the selected samples. The user's own need no baseline, and are returned as they are.
             rankings: the samples of each prompt, best first.
@@ -116,13 +114,13 @@ class Imitation(Algorithm):
             generated = [scored for scored in ranking if not scored.sample.is_user_data]
             winners = [scored for scored in generated if scored.sample.id in selected]
             losers = [scored for scored in reversed(generated) if scored.sample.id not in selected]
-            for winner, loser in zip(winners, cycle(losers)):
-                pair = replace(selected[winner.sample.id], others=(Example(sample=loser.sample),))
-                if key is None:
-                    pairs.append(pair)
-                elif key(winner) > key(loser):
-                    relative_gap = (key(winner) - key(loser)) / (key(generated[0]) - key(generated[-1]))
-                    pairs.append(replace(pair, weight=relative_gap * pair.weight))
+            if key is None:
+                for winner, loser in zip(winners, cycle(losers)):
+                    pairs.append(replace(selected[winner.sample.id], others=(Example(sample=loser.sample),)))
+                continue
+            for pair in pair_by_gap(winners, losers, generated, key):
+                example = selected[pair.sample.id]
+                pairs.append(replace(example, weight=pair.weight * example.weight, others=pair.others))
         kept = pairs + [example for example in examples if example.sample.is_user_data]
         if len(kept) < len(examples):
             message = "round %d: %d of %d selected samples are skipped, because their prompt has no worse one left"

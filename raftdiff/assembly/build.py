@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from accelerate import Accelerator
 
-from raftdiff.algorithms.imitation import Imitation
 from raftdiff.config.recipes import DISTILLED_TARGET_DRIFT
 from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
@@ -24,7 +23,8 @@ from raftdiff.data.captions import TrainingData
 from raftdiff.data.lora_headers import parse_tag_counts
 from raftdiff.data.references import describe_references, load_references
 from raftdiff.data.user_data import describe_captions
-from raftdiff.loop.run import Display, LoggingDisplay, Run
+from raftdiff.loop.context import Display, LoggingDisplay
+from raftdiff.loop.run import Run
 from raftdiff.reporting.tracking import build_tracker
 from raftdiff.reward_models.requirements import list_columns
 from raftdiff.runtime.batches import explain_out_of_memory
@@ -293,7 +293,7 @@ def _log_distilled_recipe(config: RunConfig, display: Display) -> None:
 
 
 def _warn_if_imitating_guidance(algorithm: Algorithm, guidance_scale: float) -> None:
-    if isinstance(algorithm, Imitation) and not algorithm.baseline and guidance_scale > MAX_GUIDANCE_TO_IMITATE:
+    if algorithm.imitates_samples and guidance_scale > MAX_GUIDANCE_TO_IMITATE:
         logger.warning(
             "this algorithm trains the model on its own samples without a baseline, which at a guidance scale of "
             "%g tends to make it worse: use raft with its baseline, or lower sampling.guidance_scale "

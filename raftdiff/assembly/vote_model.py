@@ -15,7 +15,7 @@ from accelerate import Accelerator
 from raftdiff.config.schema import DataConfig, RunConfig
 from raftdiff.data.images import decode_image, to_tensor
 from raftdiff.data.user_data import count_images, iter_pair_images
-from raftdiff.loop.run import Display
+from raftdiff.loop.context import Display
 from raftdiff.reward_models.preferences.reward import VOTE_ENCODER, load_vote_encoder
 from raftdiff.reward_models.preferences.votes import describe_vote_model, train_vote_model
 from raftdiff.runtime.distributed import broadcast

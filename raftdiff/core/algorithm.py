@@ -100,6 +100,14 @@ class Algorithm(ABC):
         return self.noise_level is not None or self.needs_reward_gradients
 
     @property
+    def imitates_samples(self) -> bool:
+        """Whether its loss draws the model towards its samples, with nothing to cancel the bias of guidance.
+
+        A run warns of that. By default, it is assumed of any loss on finished samples without a baseline or pairs.
+        """
+        return self.samples and not (self.baseline or self.pairs or self.trains_on_sampling_steps)
+
+    @property
     def predictions(self) -> int:
         """The number of predictions with gradients that `loss` holds in memory per example, for `raftdiff plan`."""
         return 2 if self.pairs or self.baseline else 1

@@ -142,7 +142,7 @@ class RunPaths:
 
     @property
     def final(self) -> Path:
-        """The samples of the final evaluation. Each part has a subfolder that is laid out as a run folder."""
+        """The results of the final evaluation, and a subfolder with the stores of each of its parts."""
         return self.folder / "final"
 
     @property
@@ -181,6 +181,10 @@ class RunPaths:
     def round_lora(self, round: int) -> Path:
         """Return the folder of the LoRA from the end of a round."""
         return self.rounds / f"round-{round:04d}"
+
+    def final_results(self, round: int) -> Path:
+        """Return the file with the results of the final evaluation, of a run that has ended with this round."""
+        return self.final / f"round-{round:04d}.json"
 
     def list_saved_rounds(self) -> list[int]:
         """List the rounds that have a `round_lora`, in order."""

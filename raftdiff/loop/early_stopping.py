@@ -24,7 +24,7 @@ from raftdiff.verdict.sequential import count_observations
 from raftdiff.verdict.verdict import advise_on_trade
 
 from .budget import count_block_rounds, get_stop_reason
-from .folder.checkpointing import restore_trainer
+from .folder.checkpointing import restore_learner
 from .run import Run, Session
 
 MAX_SETBACKS = 2  # times that a run goes back, before it stops
@@ -112,7 +112,7 @@ def compute_next_phase(run: Run, reports: Sequence[RoundReport], decision: Decis
 
 def go_back(session: Session, decision: Decision, phase: Phase) -> None:
     """Restore the round of a decision, before the round with this phase. All processes must call this."""
-    restore_trainer(session, session.checkpoints.load(decision.round))
+    restore_learner(session, session.checkpoints.load(decision.round))
     origin = f"round {decision.round}" if decision.round else "the base model"
     action = f"going back to {origin}, with {phase.lr_scale:g} times the step size"
     session.run.display.log(f"round {phase.sampled_round - 1}: {decision.reason}; {action}")

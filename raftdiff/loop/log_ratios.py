@@ -14,18 +14,17 @@ from raftdiff.core.types import Sample, ScoredSample, TrainingNoise
 from raftdiff.functional.seeds import derive_sample_seed
 from raftdiff.runtime.batches import group_indices
 from raftdiff.runtime.distributed import all_gather, rank_slice
-from raftdiff.runtime.interrupts import StopRequest
 from raftdiff.runtime.sharding import count_padding_passes
 from raftdiff.storage.sample_shards import read_tensors
 
-from .run import Run
+from .context import Context
 
 _SliceFn = Callable[[slice], list[float]]  # computes a value for each row in a slice of one batch
 
 
 @torch.no_grad()
 def add_log_ratios(
-    run: Run, scored_samples: Sequence[ScoredSample], round: int, *, stop: StopRequest
+    context: Context, policy: Policy, scored_samples: Sequence[ScoredSample], round: int
 ) -> list[ScoredSample]:
     """Add an estimate of log p_current / p_reference to each sample. All processes must call this.
 
@@ -34,10 +33,10 @@ def add_log_ratios(
     surrogate evidence lower bounds with an arbitrary scale, so choose `kl_weight` by its effect.
 
     Args:
-        run: the run, whose policy is measured.
+        context: its stop request is checked before each batch.
+        policy: the model to measure.
         scored_samples: the samples of the round.
         round: the round that generated them. It seeds the noise.
-        stop: checked before each batch.
 
     Returns:
         Copies of `scored_samples` with `log_ratio` set, in the same order.
@@ -47,12 +46,12 @@ def add_log_ratios(
     def prepare_batch(indices: Sequence[int]) -> _SliceFn:
         # Noise is drawn for the whole batch, so that it stays the same if the batch is split to fit into memory.
         batch = [samples[index] for index in indices]
-        seed = derive_sample_seed(run.config.seed, round, "log-ratio", indices[0])
-        noise = run.policy.draw_noise(batch, torch.Generator().manual_seed(seed))
+        seed = derive_sample_seed(context.config.seed, round, "log-ratio", indices[0])
+        noise = policy.draw_noise(batch, torch.Generator().manual_seed(seed))
         noise = replace(noise, dropped_B=torch.zeros_like(noise.dropped_B))
-        return partial(_estimate_log_ratios, run.policy, batch, noise)
+        return partial(_estimate_log_ratios, policy, batch, noise)
 
-    log_ratios = _map_batches(run, samples, prepare_batch, stop)
+    log_ratios = _map_batches(context, samples, prepare_batch)
     return [replace(scored, log_ratio=log_ratio) for scored, log_ratio in zip(scored_samples, log_ratios, strict=True)]
 
 
@@ -65,33 +64,35 @@ def _estimate_log_ratios(policy: Policy, samples: Sequence[Sample], noise: Train
 
 
 @torch.no_grad()
-def compute_text_log_ratios(run: Run, samples: Sequence[Sample], *, is_base: bool, stop: StopRequest) -> list[float]:
+def compute_text_log_ratios(
+    context: Context, policy: Policy, samples: Sequence[Sample], *, is_base: bool
+) -> list[float]:
     """Compute log p(text) - log p_reference(text) of texts that the policy sampled. All processes must call this.
 
     Both terms use the sampling temperature. Unless `top_p` truncates the distribution, the mean estimates
     KL(p || p_reference).
 
     Args:
-        run: the run, whose policy is measured.
+        context: its stop request is checked before each batch.
+        policy: the model to measure.
         samples: the texts.
         is_base: whether the reference sampled them, so that all log-ratios are 0.
-        stop: checked before each batch.
 
     Returns:
         The log-ratio of each sample in nats, or an empty list if the policy does not generate text.
     """
-    policy = run.policy
     if not isinstance(policy, TextPolicy):
         return []
     if is_base:
         return [0.0] * len(samples)
-    if run.algorithm.value_head:  # the log-ratios were computed during sampling
+    # A policy with a value head has computed the log-ratios during sampling.
+    if any(sample.completion and sample.completion.reference_log_prob_T is not None for sample in samples):
         return [sample.completion.log_ratio if sample.completion else math.nan for sample in samples]
 
     def prepare_batch(indices: Sequence[int]) -> _SliceFn:
         return partial(_compute_exact_log_ratios, policy, [samples[index] for index in indices])
 
-    return _map_batches(run, samples, prepare_batch, stop)
+    return _map_batches(context, samples, prepare_batch)
 
 
 def _compute_exact_log_ratios(policy: TextPolicy, samples: Sequence[Sample], rows: slice) -> list[float]:
@@ -103,20 +104,20 @@ def _compute_exact_log_ratios(policy: TextPolicy, samples: Sequence[Sample], row
 
 
 def _map_batches(
-    run: Run, samples: Sequence[Sample], prepare_batch: Callable[[Sequence[int]], _SliceFn], stop: StopRequest
+    context: Context, samples: Sequence[Sample], prepare_batch: Callable[[Sequence[int]], _SliceFn]
 ) -> list[float]:
     """Compute a value for each sample. The batches are split across processes, and all return all values."""
 
     def compute_batch(indices: Sequence[int]) -> dict[int, float]:
-        stop.check()
-        batch_values = run.batcher.run(len(indices), prepare_batch(indices))
+        context.stop.check()
+        batch_values = context.batcher.run(len(indices), prepare_batch(indices))
         return dict(zip(indices, batch_values, strict=True))
 
-    batches = group_indices([sample.size for sample in samples], run.config.sampling.batch_size)
+    batches = group_indices([sample.size for sample in samples], context.config.sampling.batch_size)
     values: dict[int, float] = {}
-    for indices in rank_slice(run.accelerator, batches):
+    for indices in rank_slice(context.accelerator, batches):
         values.update(compute_batch(indices))
-    for _ in range(count_padding_passes(len(batches), run.accelerator)):
+    for _ in range(count_padding_passes(len(batches), context.accelerator)):
         compute_batch(batches[0])
     values = all_gather(values)
     return [values[index] for index in range(len(samples))]

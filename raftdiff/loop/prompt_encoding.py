@@ -11,8 +11,8 @@ from raftdiff.functional.seeds import iter_round_prompts
 from raftdiff.runtime.distributed import rank_slice
 from raftdiff.runtime.memory import OffloadManager
 
+from .generation import make_jobs_without_trigger
 from .run import Run, Session
-from .sampling import make_jobs_without_trigger
 
 MAX_PROMPTS = 1024  # limits the wait for the first round; they take 4 GB of disk for FLUX.1
 

@@ -13,7 +13,7 @@ from raftdiff.core.types import Sample
 from raftdiff.runtime.interrupts import StopRequest
 from raftdiff.storage.samples import SampleStore
 
-from .scoring import score_shard
+from .reward_values import score_shard
 
 MAX_QUEUED_BATCHES = 4  # for each remote reward; generation blocks while its queue is full
 POLL_INTERVAL_S = 0.1  # between checks of the stop request

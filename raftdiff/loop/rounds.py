@@ -10,8 +10,8 @@ from raftdiff.runtime.torch_state import default_torch_state
 from raftdiff.storage.metrics import read_metrics
 
 from . import early_stopping, sampling, scoring, selection, time_limit, train_stage
-from .evaluation import evaluation
 from .evaluation.final_evaluation import complete_last_report
+from .evaluation.interim import evaluate_base, evaluate_if_due
 from .folder import publishing
 from .folder.new_run_advice import check_run_format, explain_new_run
 from .folder.resume import back_up_run, explain_how_to_resume, start_or_resume
@@ -53,7 +53,7 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
             reports = read_metrics(session.paths.metrics)
             encode_prompts_ahead(session, first_round=max(1, len(reports)))
             if not reports:
-                reports.append(publishing.publish_base(session, evaluation.evaluate_base(session)))
+                reports.append(publishing.publish_base(session, evaluate_base(session)))
             with publishing.export_if_sampling_fails(session, reports):
                 take_rounds(session, reports, first_step=first_step)
                 with publishing.export_if_evaluation_fails(session, reports):
@@ -84,13 +84,13 @@ def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int
         prompts = sampling.choose_prompts(session, phase.sampled_round, reports)
         if round == first_round:
             prompts = time_limit.limit_prompts(session, phase, prompts, reports)
-        with session.trainer.use_ema():  # a run that averages its weights also samples with the average
+        with session.learner.use_ema():  # a run that averages its weights also samples with the average
             samples = sampling.sample_round(session, phase, prompts)
         groups, moments = scoring.score_round(session, phase, samples, reports)
         examples = selection.select(session, round, phase, prompts, groups, reports)
         metrics = train_stage.train_round(session, round, phase, groups, examples, reports, first_step=first_step)
         report = publishing.summarize_round(session, round, phase, groups, moments, examples, metrics, reports)
-        report = evaluation.evaluate_if_due(session, report, reports)
+        report = evaluate_if_due(session, report, reports)
         publishing.publish_round(session, report, reports)
         reports.append(report)
         if session.resume_step is not None:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import logging
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from functools import cache, cached_property, partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Protocol
 
@@ -18,7 +17,7 @@ from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.policy import Policy, Sampler
 from raftdiff.core.references import ReferenceReward
 from raftdiff.core.reward import WeightedReward
-from raftdiff.core.types import Example, Prompt, RoundReport, StageCost
+from raftdiff.core.types import Example, Prompt, Sample, StageCost
 from raftdiff.reporting.tracking import Tracker
 from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.checks import CheckLog
@@ -28,53 +27,20 @@ from raftdiff.runtime.distributed import (
     detect_lost_peers,
 )
 from raftdiff.runtime.interrupts import StopRequest, handle_stop_signals
-from raftdiff.runtime.sharding import should_shard
 from raftdiff.storage.cache import Cache
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.remote_copy import RemoteCopy
-from raftdiff.storage.samples import SampleStore, open_evaluation_store
-from raftdiff.training.trainer import Trainer
-from raftdiff.verdict.diversity import Signature
+from raftdiff.storage.samples import SampleStore
+from raftdiff.training.drift import make_probe_batcher
+from raftdiff.training.learner import Learner
 
-logger = logging.getLogger(__name__)
+from .context import Context, Display, LoggingDisplay
+from .evaluation.base_cache import cache_base_images
+from .evaluation.evaluate import load_base_samples
+from .generation import make_held_out_jobs
 
 MAX_REPORT_TIME_FRACTION = 0.05  # of a run's time; the report covers all rounds, so it takes longer after each
-
-
-class Display(Protocol):
-    """A progress display for a run. By default, it only logs messages."""
-
-    def stage(self, round: int, name: str, total: int) -> None:
-        """Show that a stage has started.
-
-        Args:
-            round: the round that the stage belongs to.
-            name: the name of the stage, such as `sample` or `train`.
-            total: the number of steps in the stage.
-        """
-        return None
-
-    def advance(self, count: int = 1, metrics: Mapping[str, float] | None = None) -> None:
-        """Advance the current stage.
-
-        Args:
-            count: the number of steps finished since the last call.
-            metrics: in training, the metrics of the last optimizer step.
-        """
-        return None
-
-    def on_round_end(self, report: RoundReport) -> None:
-        """Show the result of a round."""
-        return None
-
-    def log(self, message: str) -> None:
-        """Show a message."""
-        logger.info(message)
-
-
-class LoggingDisplay(Display):
-    """A display without progress bars; messages go to the log."""
 
 
 class Writer(Protocol):
@@ -167,18 +133,36 @@ class Run:
     @cached_property
     def batcher(self) -> AdaptiveBatcher:
         """The batcher of the passes that measure the policy, such as the drift probe. All keep the size that fits."""
-        return AdaptiveBatcher(
-            self.config.sampling.batch_size,
-            "samples measured at once (sampling.batch_size)",
-            "set a 16-bit model.dtype, or use smaller images or shorter texts",
-            fixed=should_shard(self.accelerator),
-        )
+        return make_probe_batcher(self.config, self.accelerator)
 
     @property
     def reference_rewards(self) -> list[ReferenceReward]:
         """The rewards that compare with example images, those for training first."""
         rewards = [weighted.reward for weighted in (*self.rewards, *self.held_out_rewards)]
         return [reward for reward in rewards if isinstance(reward, ReferenceReward)]
+
+    def create_context(self, stop: StopRequest) -> Context:
+        """Return what the stages of this run share in a process."""
+        return Context(
+            config=self.config,
+            accelerator=self.accelerator,
+            batcher=self.batcher,
+            display=self.display,
+            stop=stop,
+            cost_tracker=CostTracker(self._count_work),
+            cache_base_images=partial(cache_base_images, self.cache, self.policy) if self.cache else None,
+        )
+
+    def _count_work(self) -> dict[str, int]:
+        """Count the work of this process so far."""
+        samplers: list[Sampler] = [self.policy]
+        if self.teacher:
+            samplers.append(self.teacher)
+        return {
+            "passes": sum(sampler.passes for sampler in samplers),
+            "decodes": sum(sampler.decodes for sampler in samplers),
+            "scorings": sum(weighted.reward.scorings for weighted in (*self.rewards, *self.held_out_rewards)),
+        }
 
     @property
     def resume_hint(self) -> str:
@@ -205,7 +189,9 @@ class Session:
         self.paths = run.config.paths
         self.store = SampleStore(self.folder)
         self.checkpoints = CheckpointManager(self.paths.checkpoints)
-        self.cost_tracker = CostTracker(self._count_work)
+        self.context = run.create_context(stop)
+        self.cost_tracker = self.context.cost_tracker
+        self.stage = self.context.stage
         self.report_budget = TimeBudget(MAX_REPORT_TIME_FRACTION)
         self.wait_for_everyone = run.accelerator.wait_for_everyone
         self.is_main = run.accelerator.is_main_process
@@ -216,30 +202,25 @@ class Session:
         """The guidance scales of evaluations. The first one decides which round is best."""
         self.resume_step: int | None = None
         """If the time limit has cut the current round short, the step from which `resume` completes it."""
-        self.base_signatures: dict[Path, list[Signature]] = {}
-        """The signatures of the base model's held-out samples, by the folder of their store."""
         self.remote_copy = RemoteCopy(self.folder, run.config.remote_uri if self.is_main else None)
         self._lock = lock
-        self._open_evaluation_store = cache(open_evaluation_store)  # a store verifies each file only once
 
     @cached_property
-    def trainer(self) -> Trainer:
-        """The trainer of the policy, created on first use."""
-        training = self.config.training
-        if self.run.micro_batch_size:
-            training = training.model_copy(update={"micro_batch_size": self.run.micro_batch_size})
-        return Trainer(
-            self.run.policy,
-            self.run.algorithm,
-            training,
-            seed=self.config.seed,
-            rounds=self.config.rounds,
-            accelerator=self.run.accelerator,
+    def learner(self) -> Learner:
+        """The learner of the policy, created on first use."""
+        run = self.run
+        config = self.config
+        if run.micro_batch_size:
+            training = config.training.model_copy(update={"micro_batch_size": run.micro_batch_size})
+            config = config.model_copy(update={"training": training})
+        base_samples = _iter_base_samples(run, self.context, self.open_evaluation_store(), self.guidance_scales[0])
+        return Learner(
+            run.policy, run.algorithm, config, base_samples, accelerator=run.accelerator, batcher=run.batcher
         )
 
-    def release_trainer(self) -> None:
+    def release_learner(self) -> None:
         """Free the optimizer state and the copies of the trained weights."""
-        vars(self).pop("trainer", None)
+        vars(self).pop("learner", None)
 
     def open_evaluation_store(self, guidance_scale: float | None = None) -> SampleStore:
         """Open the store of the held-out samples.
@@ -249,18 +230,9 @@ class Session:
         """
         if guidance_scale is None:
             guidance_scale = self.guidance_scales[0]
-        return self._open_evaluation_store(self.folder, guidance_scale)
+        return self.context.open_evaluation_store(self.folder, guidance_scale)
 
-    # -- progress and costs ---------------------------------------------------------------------------------------
-
-    def stage(self, round: int, name: str, total: int) -> AbstractContextManager[None]:
-        """Show the start of a stage, and track its cost.
-
-        Returns:
-            A context manager that adds the cost of its block to the stage.
-        """
-        self.run.display.stage(round, name, total)
-        return self.cost_tracker.stage(name)
+    # -- costs ----------------------------------------------------------------------------------------------------
 
     def collect_costs(self) -> tuple[StageCost, ...]:
         """Return `sum_costs`, and start counting again."""
@@ -281,18 +253,6 @@ class Session:
             for cost in self.cost_tracker.list_costs()
         )
 
-    def _count_work(self) -> dict[str, int]:
-        """Count the work of this process so far."""
-        run = self.run
-        samplers: list[Sampler] = [run.policy]
-        if run.teacher:
-            samplers.append(run.teacher)
-        return {
-            "passes": sum(sampler.passes for sampler in samplers),
-            "decodes": sum(sampler.decodes for sampler in samplers),
-            "scorings": sum(weighted.reward.scorings for weighted in (*run.rewards, *run.held_out_rewards)),
-        }
-
     def check_lock(self) -> None:
         """Check that this process still holds the lock, if it took one. Call this before publishing anything.
 
@@ -301,6 +261,13 @@ class Session:
         """
         if self._lock is not None:
             self._lock.check()
+
+
+def _iter_base_samples(run: Run, context: Context, store: SampleStore, guidance_scale: float) -> Iterator[Sample]:
+    """Yield the base model's held-out samples. The learner exists before they do, and reads them in a round."""
+    yield from load_base_samples(
+        context, run.policy, make_held_out_jobs(run.config, run.held_out), store, guidance_scale
+    )
 
 
 @contextmanager
@@ -313,4 +280,4 @@ def open_session(run: Run) -> Iterator[Session]:
         try:
             yield session
         finally:
-            session.release_trainer()  # the offloaded models return to the GPU next
+            session.release_learner()  # the offloaded models return to the GPU next

@@ -11,7 +11,7 @@ from raftdiff.core.types import Example, Group, Phase, Prompt, RoundReport, Samp
 from raftdiff.functional.selection import compute_mix_counts
 from raftdiff.storage.samples import SampleStore
 
-from . import sampling
+from .generation import make_round_jobs
 from .run import Session
 from .stored_scores import group_scored_samples
 
@@ -33,7 +33,7 @@ def select(
     if run.algorithm.trains_on == "data":
         return run.data
     if not run.algorithm.samples:
-        groups = group_jobs(sampling.make_round_jobs(run.config, prompts, round))
+        groups = group_jobs(make_round_jobs(run.config, prompts, round))
         return run.algorithm.select(groups, round=round, seed=run.config.seed, phase=phase)
     with session.cost_tracker.stage("select"):
         examples = run.algorithm.select(groups, round=round, seed=run.config.seed, phase=phase)

@@ -18,8 +18,8 @@ from raftdiff.verdict.sequential import needs_fresh_seeds
 from .budget import count_full_size_ratio, count_look_samples, count_other_samples
 from .early_stopping import Decision
 from .folder.checkpointing import save_checkpoint
+from .generation import find_stored_ids, make_round_jobs
 from .run import Run, Session
-from .sampling import find_stored_ids, make_round_jobs
 
 MARGIN = 0.05  # of the limit, for checkpoints, the export and the report
 MAX_SAMPLING_FRACTION = 0.6  # of the time that is left for a round; training gets the rest

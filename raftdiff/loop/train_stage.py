@@ -1,26 +1,21 @@
-"""The train stage of a round: run the `Trainer`, with progress, checkpoints and stop requests."""
+"""The train stage of a round: run the `Learner`, with progress, checkpoints and stop requests."""
 
 from __future__ import annotations
 
 import signal
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 
-from raftdiff.core.policy import ImagePolicy, TextPolicy
 from raftdiff.core.types import Example, Group, Phase, RoundReport
 from raftdiff.functional.objectives import compute_base_moments
 from raftdiff.reward_models.scoring import compute_differentiable_reward
 from raftdiff.runtime.distributed import any_process
-from raftdiff.training.agreement import choose_pairs, measure_agreement
-from raftdiff.training.drift import NUM_PROBE_SAMPLES, DriftProbe, ImageDriftProbe, TextDriftProbe
-from raftdiff.training.trainer import NUM_NOISE_BANDS
 
-from . import sampling, time_limit
+from . import time_limit
 from .budget import HELD_OUT_LOSS, count_rounds_per_checkpoint
 from .evaluation.held_out_loss import compute_held_out_loss
 from .folder.checkpointing import save_checkpoint
-from .run import LoggingDisplay, Session
+from .run import Session
 
 
 def train_round(
@@ -45,13 +40,12 @@ def train_round(
         first_step: the optimizer step to resume from.
 
     Returns:
-        The mean metrics of the round. See `Trainer.train`. With held-out examples, also their loss.
+        The mean metrics of the round. See `Learner.train`. With held-out examples, also their loss.
 
     Raises:
         Interrupted: a process was asked to stop. If each round has a checkpoint, one is saved first.
     """
     run = session.run
-    trainer = session.trainer
     save_every = run.config.training.save_every_steps
     # A checkpoint within a round needs the one from its start, in case the round must be repeated.
     has_checkpoint_each_round = count_rounds_per_checkpoint(run.config, run.algorithm) == 1
@@ -73,42 +67,18 @@ def train_round(
         base_moments = compute_base_moments(reports[0].evaluations[0], session.reward_weights)
         reward = partial(compute_differentiable_reward, run.rewards, run.config.combine, base_moments)
         reward = partial(reward, cap=run.algorithm.reward_cap)
-    agreement = None
-    if isinstance(run.policy, ImagePolicy) and not phase.improve:  # pairs that were trained on would always agree
-        agreement = partial(measure_agreement, run.policy, choose_pairs(groups), run.batcher)
-    num_steps = trainer.compute_round_size(len(examples)).num_steps
+    num_steps = session.learner.compute_round_size(len(examples)).num_steps
     with session.stage(round, "train", num_steps - first_step), session.stop.deferred():
-        metrics = trainer.train(
+        metrics = session.learner.train(
             examples,
             round=round,
-            lr_scale=phase.lr_scale,
+            phase=phase,
+            groups=groups,
+            reward=reward,
             first_step=first_step,
             after_step=after_step,
             should_end=partial(time_limit.pause_training_if_late, session, round, reports),
-            reward=reward,
-            make_probe=partial(_make_drift_probe, session),
-            measure_agreement=agreement,
         )
     if run.held_out_data and not run.algorithm.pairs:
         metrics[HELD_OUT_LOSS] = compute_held_out_loss(session, round)
     return metrics
-
-
-def _make_drift_probe(session: Session) -> DriftProbe:
-    """Build the probe from held-out samples of the base model, which every run has."""
-    run = replace(session.run, display=LoggingDisplay())
-    policy = run.policy
-    jobs = sampling.make_held_out_jobs(run.config, run.held_out)
-    store = session.open_evaluation_store()
-    scale = session.guidance_scales[0]
-    with policy.reference():  # in case some are no longer stored
-        samples = sampling.run_jobs(run, jobs, store, 0, stop=session.stop, guidance_scale=scale)
-    valid = [sample for sample in samples if sample.invalid_reason is None]
-    count = NUM_PROBE_SAMPLES[policy.modality]
-    chosen = [valid[row * len(valid) // count] for row in range(count)]
-    if isinstance(policy, TextPolicy):
-        return TextDriftProbe(policy, chosen)
-    assert isinstance(policy, ImagePolicy)
-    # In the highest band, a model that predicts noise has almost no error, so that sample alone would set the drift.
-    max_quantile = 1 - 1 / NUM_NOISE_BANDS if run.config.training.timesteps == "balanced" else 1.0
-    return ImageDriftProbe(policy, chosen, session.run.batcher, max_quantile)

@@ -28,11 +28,11 @@ from raftdiff.runtime.distributed import (
     detect_lost_peers,
 )
 from raftdiff.runtime.isolation import copy_with_state, fork_global_rngs
-from raftdiff.training.trainer import Trainer
+from raftdiff.training.learner import Learner
 from raftdiff.verdict.validity import check_finite
 
+from .generation import make_held_out_jobs, make_round_jobs, sample_rollouts
 from .run import Run
-from .sampling import make_held_out_jobs, make_round_jobs, sample_rollouts
 from .selection import group_jobs
 
 MAX_ATTEMPTS = 8  # to generate a sample that is valid and can be scored
@@ -151,7 +151,7 @@ def _generate(run: Run, job: Sample) -> Sample:
     # Encodings are cached, and on a GPU their rounding depends on the batch. This is the evaluation's first batch.
     sampler.encode(run.held_out[: config.sampling.batch_size])
     with sampler.use_size(job.size):
-        [sample] = sample_rollouts(run, sampler, [job.prompt], [job.seed])
+        [sample] = sample_rollouts(sampler, config, run.algorithm.noise_level, [job.prompt], [job.seed])
     return replace(sample, id=job.id)
 
 
@@ -219,9 +219,7 @@ def _backpropagate(run: Run, example: Example) -> None:
     if run.algorithm.needs_reward_gradients:
         moments = {weighted.reward.name: UNIT_MOMENTS for weighted in run.rewards}
         reward = partial(compute_differentiable_reward, run.rewards, config.combine, moments)
-    trainer = Trainer(
-        run.policy, run.algorithm, config.training, seed=config.seed, rounds=config.rounds, accelerator=run.accelerator
-    )
+    trainer = Learner(run.policy, run.algorithm, config, accelerator=run.accelerator).trainer
     try:
         with run.policy.check_gradients():
             trainer.backpropagate(example, reward)

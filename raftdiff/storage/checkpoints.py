@@ -19,9 +19,8 @@ from safetensors.torch import load_file
 from raftdiff.core.errors import ResumeError, truncate
 from raftdiff.core.types import JsonObject
 
-from .files import publish_folder, read_meta, remove, verify_manifest, write_safetensors
+from .files import RESTORE_HINT, publish_folder, read_meta, remove, verify_manifest, write_safetensors
 
-RESTORE_HINT = "restore it from a backup, or start a new run with another --name"  # for files that cannot be recreated
 _CHECKPOINT_NAME = re.compile(r"round-(\d{4,})-step-(\d{5,})")
 
 

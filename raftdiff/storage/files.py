@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
     from raftdiff.core.types import JsonObject
 
+RESTORE_HINT = "restore it from a backup, or start a new run with another --name"  # for files that cannot be recreated
 MANIFEST = "manifest.json"
 RETRY_HINT = "run the same command again"
 CHECKSUM_PLACEHOLDER = b"SHA-256:" + 64 * b"0"

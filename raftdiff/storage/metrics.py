@@ -1,20 +1,23 @@
-"""Read and write metrics.jsonl. Each line is the report of a round."""
+"""Read and write metrics.jsonl. Each line is the report of a round, apart from its final evaluation."""
 
 from __future__ import annotations
 
 import json
 import math
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 import pydantic
 
 from raftdiff.core.errors import DataError
 from raftdiff.core.layout import RunPaths
-from raftdiff.core.types import RoundReport
+from raftdiff.core.types import FinalPart, PairedEvaluation, RoundReport, StageCost
 
 from .checkpoints import CheckpointManager
-from .files import MANIFEST, read_file, read_meta, write_file
+from .files import CHECKSUM_PLACEHOLDER, MANIFEST, add_checksum, read_file, read_meta, read_verified, remove, write_file
 
 
 def append_metrics(path: Path, report: RoundReport) -> None:
@@ -28,7 +31,7 @@ def append_metrics(path: Path, report: RoundReport) -> None:
         DataError: the file cannot be read.
         StorageError: it cannot be written. It is left unchanged.
     """
-    line = _get_report_adapter().dump_json(report) + b"\n"
+    line = _get_adapter(RoundReport).dump_json(report) + b"\n"
     write_file(path, _read_complete_lines(path) + line)
 
 
@@ -42,9 +45,50 @@ def read_metrics(path: Path) -> list[RoundReport]:
         The reports in order, starting with the base model's (round 0). Empty if the file does not exist yet.
 
     Raises:
-        DataError: the file cannot be read, or `parse_metrics` fails.
+        DataError: the file cannot be read, `parse_metrics` fails, or the results of a final evaluation are corrupt.
     """
-    return parse_metrics(_read_complete_lines(path), path)
+    return _add_final_evaluations(parse_metrics(_read_complete_lines(path), path), path)
+
+
+@dataclass(frozen=True, kw_only=True)
+class _FinalResults:
+    checksum: str = CHECKSUM_PLACEHOLDER.decode()
+    final: Mapping[FinalPart, PairedEvaluation]
+    costs: tuple[StageCost, ...]
+
+
+def write_final_evaluation(paths: RunPaths, report: RoundReport) -> None:
+    """Write the final evaluation in a report, and the costs that include it, where `read_metrics` finds them."""
+    path = paths.final_results(report.round)
+    content = _get_adapter(_FinalResults).dump_json(_FinalResults(final=report.final, costs=report.costs))
+    write_file(path, add_checksum(path, content))
+
+
+def discard_final_evaluations(paths: RunPaths, *, after_round: int) -> None:
+    """Delete the final evaluations of later rounds, and corrupt ones. A run computes them again from its samples."""
+    kept = {paths.final_results(round) for round in range(after_round + 1)}
+    for path in paths.final.glob("*.json"):
+        if path not in kept or _read_final_results(path) is None:
+            remove(path)
+
+
+def _read_final_results(path: Path) -> _FinalResults | None:
+    try:
+        return _get_adapter(_FinalResults).validate_python(_null_to_nan(json.loads(read_verified(path))))
+    except (OSError, ValueError, RecursionError):
+        return None
+
+
+def _add_final_evaluations(reports: list[RoundReport], metrics_path: Path) -> list[RoundReport]:
+    for report in reports:
+        path = RunPaths(metrics_path.parent).final_results(report.round)
+        if not path.exists():
+            continue
+        results = _read_final_results(path)
+        if results is None:
+            raise DataError(f"{path} is corrupt; `raftdiff resume {metrics_path.parent}` writes it again")
+        reports[report.round] = replace(report, final=results.final, costs=results.costs)
+    return reports
 
 
 def parse_metrics(data: bytes, path: Path) -> list[RoundReport]:
@@ -60,7 +104,7 @@ def parse_metrics(data: bytes, path: Path) -> list[RoundReport]:
     for number, line in enumerate(data.splitlines(), start=1):
         try:
             values = json.loads(line)
-            reports.append(_get_report_adapter().validate_python(_null_to_nan(values)))
+            reports.append(_get_adapter(RoundReport).validate_python(_null_to_nan(values)))
         except (ValueError, RecursionError) as error:  # pydantic's errors are ValueErrors
             reason = " ".join(str(error).split())[:200]
             raise DataError(f"{path}, line {number}: not a round report ({reason}); {_restore_hint(path)}") from error
@@ -130,7 +174,7 @@ def read_finished_reports(run_folder: Path) -> list[RoundReport]:
     checkpoint, _ = CheckpointManager(RunPaths(run_folder).checkpoints).load_latest()
     if checkpoint and not data.startswith(checkpoint.file(path.name)):
         raise DataError(f"{path} is not as it was when {checkpoint.folder} was written; {_restore_hint(path)}")
-    reports = parse_metrics(data, path)
+    reports = _add_final_evaluations(parse_metrics(data, path), path)
     if not reports:
         raise DataError(f"{path} has no round yet: the run was stopped before the base model was evaluated; resume it")
     return reports
@@ -149,8 +193,8 @@ def _restore_hint(path: Path) -> str:
 
 
 @cache
-def _get_report_adapter() -> pydantic.TypeAdapter[RoundReport]:
-    return pydantic.TypeAdapter(RoundReport)
+def _get_adapter(cls: type) -> pydantic.TypeAdapter[Any]:
+    return pydantic.TypeAdapter(cls)
 
 
 def _null_to_nan(value: object) -> object:

@@ -30,8 +30,7 @@ from raftdiff.core.types import (
     Trajectory,
 )
 
-from .checkpoints import RESTORE_HINT
-from .files import CHECKSUM_PLACEHOLDER
+from .files import CHECKSUM_PLACEHOLDER, RESTORE_HINT
 from .images import from_png, to_png
 
 INDEX_SCHEMA = pa.schema(

@@ -24,8 +24,16 @@ from raftdiff.core.errors import DataError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Example, JsonObject, Sample
 
-from .checkpoints import RESTORE_HINT
-from .files import CHECKSUM_PLACEHOLDER, add_checksum, read_file, read_verified, remove, wrap_read_errors, write_file
+from .files import (
+    CHECKSUM_PLACEHOLDER,
+    RESTORE_HINT,
+    add_checksum,
+    read_file,
+    read_verified,
+    remove,
+    wrap_read_errors,
+    write_file,
+)
 from .images import read_image_bytes
 from .sample_shards import extract_rows, list_shard, read_tensors, to_arrow
 

@@ -19,7 +19,7 @@ import torch
 
 from raftdiff.core.policy import ImagePolicy
 from raftdiff.core.types import Example, Group, Sample, TrainingNoise
-from raftdiff.functional.selection import rank_group, reward_key
+from raftdiff.functional.selection import pair_by_gap, rank_group, reward_key
 from raftdiff.runtime.batches import AdaptiveBatcher, group_indices
 from raftdiff.storage.sample_shards import read_tensors
 
@@ -35,11 +35,7 @@ def choose_pairs(groups: Sequence[Group]) -> list[Example]:
     pairs = []
     for group in groups:
         ranked = [scored for scored in rank_group(group) if not scored.sample.is_user_data]
-        for winner, loser in zip(ranked, reversed(ranked), strict=True):
-            gap = reward_key(winner) - reward_key(loser)
-            if gap > 0:
-                weight = gap / (reward_key(ranked[0]) - reward_key(ranked[-1]))
-                pairs.append(Example(sample=winner.sample, weight=weight, others=(Example(sample=loser.sample),)))
+        pairs += pair_by_gap(ranked, reversed(ranked), ranked, reward_key)
     return sorted(pairs, key=lambda pair: -pair.weight)[:MAX_PAIRS]
 
 

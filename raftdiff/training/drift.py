@@ -13,18 +13,24 @@ rounding errors are independent, and cancel in the product of the changes.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
 import torch
+from accelerate import Accelerator
 
-from raftdiff.core.policy import FP32_ROUNDING, ImagePolicy, TextPolicy
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.errors import ConfigError
+from raftdiff.core.policy import FP32_ROUNDING, ImagePolicy, Policy, TextPolicy
 from raftdiff.core.types import Sample, TrainingNoise
 from raftdiff.functional.losses import kl_estimate, mean_square
 from raftdiff.runtime.batches import AdaptiveBatcher, group_indices
+from raftdiff.runtime.sharding import should_shard
 from raftdiff.storage.sample_shards import read_tensors
+
+from .step_size import NUM_NOISE_BANDS
 
 NUM_PROBE_SAMPLES = {"image": 4, "text": 16}  # on which the drift is measured
 JITTER = 0.05  # the standard deviation of the difference between the two noises of an image
@@ -43,6 +49,35 @@ class DriftProbe(Protocol):
     def restart(self) -> None:
         """Compare with the current weights from now on. They must not have changed since the last `measure`."""
         ...
+
+
+def choose_probe_samples(base_samples: Iterable[Sample], modality: str) -> list[Sample]:
+    """Take `NUM_PROBE_SAMPLES` evenly spaced samples among the valid ones. Raises ConfigError if there are none."""
+    valid = [sample for sample in base_samples if sample.invalid_reason is None]
+    if not valid:
+        raise ConfigError("training.learning_rate: auto needs valid samples of the base model: pass `base_samples`")
+    count = NUM_PROBE_SAMPLES[modality]
+    return [valid[row * len(valid) // count] for row in range(count)]
+
+
+def make_probe(policy: Policy, samples: Sequence[Sample], batcher: AdaptiveBatcher, timesteps: str) -> DriftProbe:
+    """Return the probe for the policy's modality, which compares with its present weights."""
+    if isinstance(policy, TextPolicy):
+        return TextDriftProbe(policy, samples)
+    assert isinstance(policy, ImagePolicy)
+    # In the highest band, a model that predicts noise has almost no error, so that sample alone would set the drift.
+    max_quantile = 1 - 1 / NUM_NOISE_BANDS if timesteps == "balanced" else 1.0
+    return ImageDriftProbe(policy, samples, batcher, max_quantile)
+
+
+def make_probe_batcher(config: RunConfig, accelerator: Accelerator) -> AdaptiveBatcher:
+    """Return a batcher for passes that measure the policy, such as those of the probe."""
+    return AdaptiveBatcher(
+        config.sampling.batch_size,
+        "samples measured at once (sampling.batch_size)",
+        "set a 16-bit model.dtype, or use smaller images or shorter texts",
+        fixed=should_shard(accelerator),
+    )
 
 
 class ImageDriftProbe(DriftProbe):

@@ -22,6 +22,7 @@ from raftdiff.runtime.optimizer import INITIAL_LEARNING_RATE, get_initial_learni
 
 # -- how far a round should go ----------------------------------------------------------------------------------------
 
+NUM_NOISE_BANDS = 4  # of `training.timesteps: balanced`, each of which gets steps of the same size
 AGREEMENT_GAIN = 0.25  # the change of the scale's logarithm for each unit by which the agreement exceeds the scale
 MIN_SCALE = 0.05  # from which a run can still recover
 MAX_SCALE = 2.0

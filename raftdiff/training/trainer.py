@@ -1,4 +1,4 @@
-"""The optimizer loop, for any algorithm and any model.
+"""Optimizer steps, for any algorithm and any model.
 
 A step depends only on (run seed, round, step). Its rows, noise and timesteps are sampled for the whole batch on the
 CPU, and the rows are then split across processes. So the steps are the same for any number of processes, and for a run
@@ -21,8 +21,8 @@ from torch.optim.swa_utils import get_ema_multi_avg_fn
 
 from raftdiff.config.schema import TrainingConfig
 from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.errors import ConfigError, TrainingError, WeightsError
-from raftdiff.core.policy import ImagePolicy, Policy, TextPolicy
+from raftdiff.core.errors import TrainingError, WeightsError
+from raftdiff.core.policy import Policy
 from raftdiff.core.types import Batch, Example, Sample, TrainingNoise
 from raftdiff.runtime.batches import group_indices, halve_batch_size, is_out_of_memory
 from raftdiff.runtime.distributed import (
@@ -37,51 +37,33 @@ from raftdiff.runtime.sharding import gather_to_cpu, should_shard, swap_paramete
 from raftdiff.storage.sample_shards import read_examples
 from raftdiff.verdict.advice import format_settings, scale_step_size
 
-from .drift import DriftProbe
-from .round_size import RoundSize, compute_round_size, get_min_steps
-from .step_size import StepSize, TrainingRound, compute_update_scale, rescales_rounds
+from .round_size import RoundSize
+from .step_size import NUM_NOISE_BANDS
 
 ImageRewardFn = Callable[[torch.Tensor, Sequence[str]], torch.Tensor]
-AgreementFn = Callable[[Callable[[], AbstractContextManager[None]], torch.Generator], float]
-NUM_NOISE_BANDS = 4  # of `training.timesteps: balanced`
 MAX_CONSECUTIVE_SKIPS = 3  # the run stops after this many steps in a row without a finite loss and gradient
 NUM_ROUNDING_EXAMPLES = 32  # passed to `Algorithm.measure_rounding`
 
 
 class Trainer:
-    """The trainer of a policy. It keeps the optimizer for the whole run; `train` takes the steps of one round.
+    """The optimizer of a policy, and the copies of its trained weights. `Learner` decides which steps it takes.
 
     Args:
         policy: the model to train.
         algorithm: provides the loss.
         config: the training settings.
         seed: the seed of the run.
-        rounds: the number of rounds in the run, for the learning rate schedule.
         accelerator: connects the processes.
 
-    Raises:
-        ConfigError: the settings follow the drift or the agreement, which cannot be measured for this policy.
+    Attributes:
+        ema: the average of the weights, with `training.ema_decay`.
+        old: the weights from the start of the round while it trains, after `keep_old_weights`.
+        previous: the same afterwards, in host memory, for the next agreement.
     """
 
     def __init__(
-        self,
-        policy: Policy,
-        algorithm: Algorithm,
-        config: TrainingConfig,
-        *,
-        seed: int,
-        rounds: int,
-        accelerator: Accelerator,
+        self, policy: Policy, algorithm: Algorithm, config: TrainingConfig, *, seed: int, accelerator: Accelerator
     ):
-        if config.follows_drift and not isinstance(policy, ImagePolicy | TextPolicy):
-            raise ConfigError(
-                f"training.learning_rate: auto needs an ImagePolicy or a TextPolicy, and {type(policy).__name__} is "
-                "neither; set a number"
-            )
-        if config.follows_agreement and not isinstance(policy, ImagePolicy):
-            raise ConfigError(
-                f"training.schedule: agreement needs an ImagePolicy, which {type(policy).__name__} is not; set another"
-            )
         self.policy = policy
         self.algorithm = algorithm
         self.config = config
@@ -98,14 +80,13 @@ class Trainer:
         has_fp16_weights = any(weight.dtype == torch.float16 for weight in weights)
         self.scaler = torch.amp.GradScaler(self.device.type, enabled=config.precision == "fp16" or has_fp16_weights)
         self.ema = self._copy_parameters() if config.ema_decay else None
-        self.step_size = StepSize(config, policy.modality, rounds)
-        self._old: list[torch.Tensor] | None = None  # the weights from the start of the round, while it trains
-        self._previous: list[torch.Tensor] | None = None  # the same afterwards, for the next agreement
-        self._probe: DriftProbe | None = None  # between rounds, if its last measurement is of the current weights
+        self.old: list[torch.Tensor] | None = None
+        self.previous: list[torch.Tensor] | None = None
         self.micro_batch_size = config.micro_batch_size or config.max_batch_size
         self.steps_done = 0
         self.rounding = 0.0
         self._round_totals: dict[str, float] = {}  # this round's steps, skipped steps, and sums of metrics
+        self._consecutive_skips = 0
 
     @property
     def device(self) -> torch.device:
@@ -117,151 +98,74 @@ class Trainer:
 
     # -- one round ------------------------------------------------------------------------------------------------
 
-    def compute_round_size(self, num_examples: int) -> RoundSize:
-        """Divide the examples of a round into optimizer steps."""
-        return compute_round_size(self.config, num_examples, get_min_steps(self.algorithm, self.policy.modality))
-
-    def train(
-        self,
-        examples: Sequence[Example],
-        *,
-        round: int,
-        lr_scale: float = 1.0,
-        first_step: int = 0,
-        after_step: Callable[[int, Mapping[str, float]], None] = lambda step, metrics: None,
-        should_end: Callable[[int], bool] = lambda step: False,
-        reward: ImageRewardFn | None = None,
-        make_probe: Callable[[], DriftProbe] | None = None,
-        measure_agreement: AgreementFn | None = None,
-    ) -> dict[str, float]:
-        """Take the optimizer steps of one round. All processes must call this with the same examples.
-
-        Args:
-            examples: the examples to train on.
-            round: the round number, from 1.
-            lr_scale: a factor on the configured learning rate, or on the controller's.
-            first_step: the step to resume from, after `load_state`.
-            after_step: called with the number of steps taken and the metrics of the last one.
-            should_end: called with the number of steps taken, except after the last. True ends the round there.
-            reward: passed to the loss as `Batch.reward`.
-            make_probe: builds the probe of the drift. Required with `learning_rate: auto`.
-            measure_agreement: the function of agreement.py, bound to the new pairs of the round. None if the round
-                continues with earlier samples: it keeps the scale, and the next agreement covers its change too.
-
-        Returns:
-            The mean of each metric over the whole round, including the steps before `first_step`, and the counts
-            `steps` and `skipped_steps`. A step is skipped if its loss or gradient is not finite. If the round has
-            steps, also the metrics of `StepSize.summarize`.
-
-        Raises:
-            TrainingError: `MAX_CONSECUTIVE_SKIPS` steps in a row were skipped.
-            ConfigError: the device ran out of memory at micro-batch size 1, or with sharded weights.
-        """
-        size = self.compute_round_size(len(examples))
-        num_steps = size.num_steps
-        this_round = TrainingRound(number=round, num_examples=len(examples), num_steps=num_steps, lr_scale=lr_scale)
-        self._reward = reward
+    def prepare_round(
+        self, examples: Sequence[Example], round: int, size: RoundSize, *, first_step: int
+    ) -> Callable[[int], list[Example]]:
+        """Prepare a new round, or one that resumes at `first_step`. Return a function that gives a step's examples."""
         # Two epochs are cached, because a batch can reach into the next one.
         epoch_order = lru_cache(maxsize=2)(partial(self._shuffle, examples, round))
-        if first_step == 0 and num_steps > 1 and not self.rounding:
-            self._measure_rounding([examples[index] for index in epoch_order(0)[:NUM_ROUNDING_EXAMPLES]])
-        self.policy.cache_reference(self._iter_reference_batches(examples, size.num_rows))
         if first_step == 0:
-            self._start_round(this_round, measure_agreement)
-        elif self._keeps_old_weights and self._old is None:  # the learning rate has changed to `auto` in this round
-            self._old = self._copy_parameters()
-        controller = self.step_size.controller if num_steps else None
-        if controller is not None:
-            assert make_probe is not None
-            probe = self._start_probe(make_probe)
+            self._round_totals = {"steps": 0.0, "skipped_steps": 0.0}
+            if size.num_steps > 1 and not self.rounding:
+                self._measure_rounding([examples[index] for index in epoch_order(0)[:NUM_ROUNDING_EXAMPLES]])
+        self.policy.cache_reference(self._iter_reference_batches(examples, size.num_rows))
+        self._consecutive_skips = 0
+        return lambda step: [examples[index] for index in _get_batch_indices(epoch_order, len(examples), size, step)]
 
-        consecutive_skips = 0
-        for step in range(first_step, num_steps):
-            self._set_learning_rates(self.step_size.get_learning_rates(this_round, step, self.steps_done))
-            indices = _get_batch_indices(epoch_order, len(examples), size, step)
-            with self._seed_dropout(round, step):
-                metrics = self._step([examples[index] for index in indices], round, step)
-            if _is_finite(metrics):
-                self._add_to_totals({**metrics, "steps": 1.0})
-                consecutive_skips = 0
-            else:
-                self._add_to_totals({"skipped_steps": 1.0})
-                consecutive_skips += 1
-            if consecutive_skips >= MAX_CONSECUTIVE_SKIPS:
-                smaller_steps = format_settings(scale_step_size(self.config, self.policy.modality))
-                raise TrainingError(
-                    f"round {round}, step {step}: the gradient was not finite {MAX_CONSECUTIVE_SKIPS} times in a row; "
-                    f"set {smaller_steps}, or train in bf16 or fp32. The last checkpoint is intact"
-                )
-            if controller is not None:
-                self._follow_drift(this_round, step + 1, probe)
-                metrics["drift"] = controller.drift
-            after_step(step + 1, metrics)
-            if step + 1 < num_steps and should_end(step + 1):
-                break
+    def step(
+        self,
+        examples: Sequence[Example],
+        rates: Sequence[float],
+        *,
+        round: int,
+        step: int,
+        reward: ImageRewardFn | None = None,
+    ) -> dict[str, float]:
+        """Take one optimizer step, at the rates of the model and its text encoders, and return its metrics.
+
+        Raises:
+            TrainingError: the loss or gradient was not finite in `MAX_CONSECUTIVE_SKIPS` steps in a row.
+            ConfigError: the device ran out of memory at micro-batch size 1, or with sharded weights.
+        """
+        self._reward = reward
+        for group, rate in zip(self.optimizer.param_groups, rates, strict=False):
+            group["lr"] = rate
+        with self._seed_dropout(round, step):
+            metrics = self._step(examples, round, step)
+        if _is_finite(metrics):
+            self._add_to_totals({**metrics, "steps": 1.0})
+            self._consecutive_skips = 0
         else:
-            if controller is not None and first_step < num_steps:  # otherwise it has not measured these weights
-                self._probe = probe
-        return self._end_round(this_round)
+            self._add_to_totals({"skipped_steps": 1.0})
+            self._consecutive_skips += 1
+        if self._consecutive_skips >= MAX_CONSECUTIVE_SKIPS:
+            smaller_steps = format_settings(scale_step_size(self.config, self.policy.modality))
+            raise TrainingError(
+                f"round {round}, step {step}: the gradient was not finite {MAX_CONSECUTIVE_SKIPS} times in a row; "
+                f"set {smaller_steps}, or train in bf16 or fp32. The last checkpoint is intact"
+            )
+        return metrics
 
-    @property
-    def _keeps_old_weights(self) -> bool:
-        measures_change = self.config.follows_drift or self.config.follows_agreement
-        return self.algorithm.baseline or self.algorithm.needs_log_ratio or measures_change
+    def keep_old_weights(self) -> None:
+        """Copy the present weights to `old`, until the round ends."""
+        self.old = self._copy_parameters()
 
-    def _start_round(self, round: TrainingRound, measure_agreement: AgreementFn | None) -> None:
-        self._round_totals = {"steps": 0.0, "skipped_steps": 0.0}
-        self.step_size.start_round()
-        if self._previous is not None and measure_agreement is not None and round.num_steps:
-            use_previous_policy = partial(swap_parameters, self.parameters, self._previous)
-            agreement = measure_agreement(use_previous_policy, _make_generator(self.seed, round.number, 0, "agreement"))
-            # Averaged, like the drift, so that all processes have the same rate despite rounding.
-            self.step_size.record_agreement(all_reduce_mean(self.accelerator, agreement))
-            self._previous = None
-        self._old = self._copy_parameters() if self._keeps_old_weights else None
-
-    def _end_round(self, round: TrainingRound) -> dict[str, float]:
-        """Release the weights from the start of the round, and return its metrics."""
-        if self.config.follows_agreement and round.num_steps and self._previous is None:
-            assert self._old is not None
-            self._previous = _offload(self._old)
-        self._old = None
+    def end_round(self, *, keep_as_previous: bool) -> dict[str, float]:
+        """Release `old`, or make it `previous` if there is none. Return the means and counts of the round's steps."""
+        if keep_as_previous and self.previous is None:
+            assert self.old is not None
+            self.previous = _offload(self.old)
+        self.old = None
         counts = {name: self._round_totals[name] for name in ("steps", "skipped_steps")}
         means = {name: total / counts["steps"] for name, total in self._round_totals.items() if name not in counts}
-        if round.num_steps:
-            means |= self.step_size.summarize(round)
         return means | counts
 
-    def _start_probe(self, make_probe: Callable[[], DriftProbe]) -> DriftProbe:
-        """Return a probe that compares with the start of the round, which is that of the last round if possible."""
-        probe = self._probe
-        self._probe = None
-        if probe is None:
-            with self.use_old_policy():
-                return make_probe()
-        probe.restart()
-        return probe
-
-    def _follow_drift(self, round: TrainingRound, step: int, probe: DriftProbe) -> None:
-        """Pass a finished step to the controller. After the last, scale the round to its target if the loss allows."""
-        controller = self.step_size.controller
-        assert controller is not None
-
-        def measure_drift() -> float:
-            return all_reduce_mean(self.accelerator, probe.measure())
-
-        self.step_size.record_step(round, step, self.optimizer.param_groups[0]["lr"], measure_drift)
-        if step == round.num_steps and rescales_rounds(self.algorithm):
-            target = self.step_size.get_target_drift(round, self.steps_done)
-            self._rescale_round(compute_update_scale(controller.drift, target), round.num_steps)
-            controller.drift = measure_drift()
-
     @torch.no_grad()
-    def _rescale_round(self, scale: float, num_steps: int) -> None:
+    def rescale_round(self, scale: float, num_steps: int) -> None:
         """Multiply what the last `num_steps` steps, a whole round, have added to the weights and to their EMA."""
-        assert self._old is not None
+        assert self.old is not None
         ema_fraction = self._compute_ema_fraction(num_steps)
-        for index, (parameter, old) in enumerate(zip(self.parameters, self._old, strict=True)):
+        for index, (parameter, old) in enumerate(zip(self.parameters, self.old, strict=True)):
             correction = (scale - 1) * (parameter - old)
             parameter.add_(correction)
             if self.ema is not None:
@@ -269,9 +173,14 @@ class Trainer:
 
     def use_old_policy(self) -> AbstractContextManager[None]:
         """Return a context manager that swaps in the weights from the start of the round, if they are kept."""
-        if self._old is None:
+        if self.old is None:
             return nullcontext()
-        return swap_parameters(self.parameters, self._old)
+        return swap_parameters(self.parameters, self.old)
+
+    def use_previous_policy(self) -> AbstractContextManager[None]:
+        """Return a context manager that swaps in the weights `previous`."""
+        assert self.previous is not None
+        return swap_parameters(self.parameters, self.previous)
 
     def _add_to_totals(self, values: Mapping[str, float]) -> None:
         for name, value in values.items():
@@ -298,7 +207,7 @@ class Trainer:
 
     def _shuffle(self, examples: Sequence[Example], round: int, epoch: int) -> list[int]:
         """Return the indices of all examples in the order of an epoch."""
-        generator = _make_generator(self.seed, round, epoch, "order")
+        generator = make_generator(self.seed, round, epoch, "order")
         order = torch.randperm(len(examples), generator=generator).tolist()
         if not self.policy.shares_prompts:
             return order
@@ -308,16 +217,12 @@ class Trainer:
             grouped_order += [order[position] for position in positions]
         return grouped_order
 
-    def _set_learning_rates(self, rates: Sequence[float]) -> None:
-        for group, rate in zip(self.optimizer.param_groups, rates, strict=False):
-            group["lr"] = rate
-
     # -- one step -------------------------------------------------------------------------------------------------
 
     @contextmanager
     def _seed_dropout(self, round: int, step: int) -> Iterator[None]:
         """Seed the global generators for one step, because dropout takes no generator of its own."""
-        seed = _make_generator(self.seed, round, step, f"dropout/{self.accelerator.process_index}").initial_seed()
+        seed = make_generator(self.seed, round, step, f"dropout/{self.accelerator.process_index}").initial_seed()
         gpus = [self.device.index] if self.device.type == "cuda" else []
         with torch.random.fork_rng(devices=gpus):
             torch.default_generator.manual_seed(seed)
@@ -337,7 +242,7 @@ class Trainer:
         """
         self._reward = reward
         rows = [example] * self.accelerator.num_processes
-        noise = self.policy.draw_noise([row.sample for row in rows], _make_generator(self.seed, 0, 0, "draw"))
+        noise = self.policy.draw_noise([row.sample for row in rows], make_generator(self.seed, 0, 0, "draw"))
         noise = replace(noise, dropped_B=torch.zeros_like(noise.dropped_B))
         if self._accumulate_gradients(rows, noise, step=0) is None:
             self._halve_micro_batch_size(len(rows))  # raises ConfigError
@@ -346,7 +251,7 @@ class Trainer:
         """Take one optimizer step, or skip it if the loss or gradient is not finite. Return its metrics."""
         # Sorted by size, so that as few micro-batches as possible end early because the size changes.
         rows = sorted(examples, key=lambda example: example.sample.size)
-        noise = self.policy.draw_noise([row.sample for row in rows], _make_generator(self.seed, round, step, "draw"))
+        noise = self.policy.draw_noise([row.sample for row in rows], make_generator(self.seed, round, step, "draw"))
         if self.config.timesteps == "balanced":
             band = self.steps_done % NUM_NOISE_BANDS
             noise = replace(noise, quantile_B=(band + noise.quantile_B) / NUM_NOISE_BANDS)
@@ -508,62 +413,45 @@ class Trainer:
     # -- state ----------------------------------------------------------------------------------------------------
 
     def state(self) -> dict[str, dict[str, torch.Tensor]]:
-        """Copy the training state to the CPU, for a checkpoint.
-
-        Returns:
-            The tensors by name of `adapter`, `optimizer`, `counters`, `ema` if it is enabled, and if they are kept,
-            `old` within a round or `previous` after it. If they are sharded, all processes must call this, and only the
-            main process gets them.
-        """
+        """Copy the weights, the optimizer and the counters to the CPU. See `Learner.state`."""
         counters = {"steps_done": torch.tensor(self.steps_done), "loss_scale": torch.tensor(self.scaler.get_scale())}
         for name, total in self._round_totals.items():
             counters[f"tally.{name}"] = torch.tensor(total, dtype=torch.float64)
         counters[f"rounding.{self.config.precision}"] = torch.tensor(self.rounding, dtype=torch.float64)
-        for name, value in self.step_size.state().items():
-            counters[f"step_size.{name}"] = torch.tensor(value, dtype=torch.float64)
         optimizer_tensors = get_optimizer_tensors(self.optimizer)
         state = {
             "adapter": self.policy.adapter_state(),
             "optimizer": {name: gather_to_cpu(tensor) for name, tensor in optimizer_tensors.items()},
             "counters": counters,
         }
-        for part, weights in (("ema", self.ema), ("old", self._old), ("previous", self._previous)):
+        for part, weights in (("ema", self.ema), ("old", self.old), ("previous", self.previous)):
             if weights is not None:
                 with swap_parameters(self.parameters, weights):
                     state[part] = self.policy.adapter_state()
         return state
 
     def load_state(self, state: Mapping[str, Mapping[str, torch.Tensor]]) -> None:
-        """Restore the training state.
-
-        Args:
-            state: what `state` returned.
-
-        Raises:
-            WeightsError: EMA is enabled, but the state has no EMA weights.
-        """
+        """Restore a `state`. See `Learner.load_state`."""
         if self.ema is not None:
             if "ema" not in state:
                 raise WeightsError("the checkpoint has no EMA weights; set training.ema_decay to 0 to resume")
             self.policy.load_adapter(state["ema"])
             self.ema = self._copy_parameters()
-        self._probe = None
-        self._old = None
+        self.old = None
         if "old" in state:
             self.policy.load_adapter(state["old"])
-            self._old = self._copy_parameters()
-        self._previous = None
+            self.old = self._copy_parameters()
+        self.previous = None
         if "previous" in state and self.config.follows_agreement:
             self.policy.load_adapter(state["previous"])
-            self._previous = _offload(self._copy_parameters())
+            self.previous = _offload(self._copy_parameters())
         self.policy.load_adapter(state["adapter"])
         load_optimizer_tensors(self.optimizer, state["optimizer"], self.device)
 
         counters = state["counters"]
         self.steps_done = int(counters["steps_done"])
         self.rounding = float(counters.get(f"rounding.{self.config.precision}", 0.0))  # 0 means to measure it again
-        self._round_totals = _read_counters(counters, "tally.")
-        self.step_size.load_state(_read_counters(counters, "step_size."))
+        self._round_totals = read_counters(counters, "tally.")
         if self.scaler.is_enabled():
             scaler_state = self.scaler.state_dict()
             scaler_state["scale"] = float(counters["loss_scale"])
@@ -588,7 +476,8 @@ def _offload(weights: Sequence[torch.Tensor]) -> list[torch.Tensor]:
     return [weight if isinstance(weight, DTensor) else weight.cpu() for weight in weights]
 
 
-def _read_counters(counters: Mapping[str, torch.Tensor], prefix: str) -> dict[str, float]:
+def read_counters(counters: Mapping[str, torch.Tensor], prefix: str) -> dict[str, float]:
+    """Return the counters whose names have a prefix, without it."""
     return {name.removeprefix(prefix): float(value) for name, value in counters.items() if name.startswith(prefix)}
 
 
@@ -596,6 +485,7 @@ def _is_finite(metrics: Mapping[str, float]) -> bool:
     return math.isfinite(metrics["loss"]) and math.isfinite(metrics["gradient_norm"])
 
 
-def _make_generator(seed: int, round: int, step: int, purpose: str) -> torch.Generator:
+def make_generator(seed: int, round: int, step: int, purpose: str) -> torch.Generator:
+    """Return a generator that depends on these arguments alone."""
     digest = hashlib.sha256(f"{seed}/{round}/{step}/{purpose}".encode()).digest()
     return torch.Generator().manual_seed(int.from_bytes(digest[:8], "little") >> 1)

@@ -44,7 +44,7 @@ def suggest_smaller_steps(config: RunConfig, reports: Sequence[RoundReport]) -> 
     if drift := _find_drift_below_target(config, reports):
         training = training.model_copy(update={"target_drift": drift})
     # The Improve steps of ReST lower the rate in the next run too.
-    factor = min(report.phase.lr_scale for report in reports if not report.phase.improve)
+    factor = min((report.phase.lr_scale for report in reports if not report.phase.improve), default=1.0)
     return scale_step_size(training, config.model.modality, factor / STEP_FACTOR)
 
 

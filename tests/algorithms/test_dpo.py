@@ -120,6 +120,7 @@ def make_batch(pairs: Sequence[tuple[int, int]], weights: Sequence[float] | None
             quantile_B=torch.arange(count) / 8,
             dropped_B=torch.zeros(count, dtype=torch.bool),
         ),
+        updates=0,
     )
 
 
@@ -245,7 +246,7 @@ def test_initial_loss_is_log_2(family: str):
     samples = policy.sample([Prompt(text="a red circle"), Prompt(text="a blue square")] * 2, [1, 2, 3, 4])
     examples = [Example(sample=samples[k], others=(Example(sample=samples[k + 2]),)) for k in range(2)]
     noise = policy.draw_noise(samples[:2], torch.Generator().manual_seed(0))
-    loss_B, metrics = make_dpo().loss(policy, Batch(examples=examples, weight_B=torch.ones(2), noise=noise))
+    loss_B, metrics = make_dpo().loss(policy, Batch(examples=examples, weight_B=torch.ones(2), noise=noise, updates=0))
     assert loss_B.tolist() == pytest.approx([math.log(2)] * 2)
     assert metrics["margin"].tolist() == [0.0, 0.0] and metrics["accuracy"].tolist() == [0.5, 0.5]
     loss_B.sum().backward()

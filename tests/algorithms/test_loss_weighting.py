@@ -79,7 +79,7 @@ def compute_gradient(algorithm: str, prediction: str, weighting: str = "velocity
     quantile_B = (sigma / (alpha + sigma)).flatten() if prediction == "velocity" else (TIMESTEP_B + 0.5) / 1000
     eps = torch.randn(2, 4, 8, 8, generator=generator)
     noise = TrainingNoise(eps=eps, quantile_B=quantile_B, dropped_B=torch.zeros(2, dtype=torch.bool))
-    batch = Batch(examples=examples, weight_B=torch.tensor([1.0, 0.5]), noise=noise)
+    batch = Batch(examples=examples, weight_B=torch.tensor([1.0, 0.5]), noise=noise, updates=0)
     loss_B, _ = create_algorithm(config).loss(policy, batch)
     return torch.cat([gradient.flatten() for gradient in torch.autograd.grad(loss_B.sum(), policy.parameters())])
 

@@ -159,7 +159,7 @@ def test_sampling_uses_ema_and_penalty_uses_base_model():
     sample = Sample(id="x", prompt=Prompt(text="a"), seed=0, latents=torch.full((3, 2, 2), 2.0))
     noise = TrainingNoise(eps=torch.zeros(1), quantile_B=torch.zeros(1), dropped_B=torch.zeros(1).bool())
     example = Example(sample=sample, weight=5.0)
-    batch = Batch(examples=[example], weight_B=torch.tensor([5.0]), noise=noise, use_ema=use_ema)
+    batch = Batch(examples=[example], weight_B=torch.tensor([5.0]), noise=noise, use_ema=use_ema, updates=0)
     loss_B, metrics = Nft(kl_weight=2.0).loss(policy, batch)
     # x_hat = .5, x_old = .25, x_plus = .5: off by 1.5, which is its own weight; rho = 1; KL .25 to the base's 0
     assert loss_B.item() == pytest.approx(5 * 1.5 + 2.0 * 0.25)
@@ -184,7 +184,7 @@ def test_initial_pipeline_loss_is_clean_latent_error(family: str):
     samples = policy.sample([Prompt(text="a red circle"), Prompt(text="a blue square")], [1, 2])
     noise = policy.draw_noise(samples, torch.Generator().manual_seed(0))
     examples = [Example(sample=s, weight=w) for s, w in zip(samples, (5.0, 0.0), strict=True)]
-    batch = Batch(examples=examples, weight_B=torch.tensor([5.0, 0.0]), noise=noise)
+    batch = Batch(examples=examples, weight_B=torch.tensor([5.0, 0.0]), noise=noise, updates=0)
     loss_B, metrics = Nft().loss(policy, batch)
     x0, x_t, t_B, _ = policy._add_noise(samples, noise)
     with torch.no_grad():

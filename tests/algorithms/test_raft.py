@@ -109,7 +109,7 @@ def test_loss_ignores_reward_and_kl():
     for raft in (make_raft(), make_raft(kl_weight=0.5)):
         policy = PointPolicy()
         examples = [Example(sample=sample) for sample in samples]
-        batch = Batch(examples=examples, weight_B=torch.tensor([1.0, 0.5]), noise=noise)
+        batch = Batch(examples=examples, weight_B=torch.tensor([1.0, 0.5]), noise=noise, updates=0)
         loss_B, metrics = raft.loss(policy, batch)  # type: ignore[arg-type]
         assert loss_B.tolist() == [1.0, 2.0]  # (2 - 1)^2 and .5 * (3 - 1)^2
         assert metrics["error"].tolist() == [1.0, 4.0]

@@ -10,15 +10,19 @@ from unittest.mock import Mock
 
 import pytest
 import torch
+from pydantic.dataclasses import dataclass
 
 from raftdiff.algorithms.raft import Raft
+from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.assembly.resolve import resolve
 from raftdiff.config.schema import RunConfig
+from raftdiff.core.algorithm import Algorithm
+from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Batch, Example, Group, Phase, Prompt, Sample, ScoredSample
 from raftdiff.runtime.sharding import swap_parameters
 from support.algorithms import make_raft
-from support.tiny_runs import PROMPTS, Denoiser, make_pipeline_run, make_tiny_config
+from support.tiny_runs import PROMPTS, Denoiser, Redness, make_pipeline_run, make_tiny_config, make_tiny_pipeline
 
 
 def select(raft: Raft, rewards: Sequence[float | None], round: int = 1) -> list[Example]:
@@ -117,7 +121,7 @@ def test_gradient_of_random_selection_is_zero_only_with_the_baseline(tmp_path, b
     for winner, loser in ((first, second), (second, first)):  # equally likely
         example = Example(sample=winner, others=(Example(sample=loser),) if baseline else ())
         loss_B, _ = make_raft(baseline=baseline).loss(
-            policy, Batch(examples=[example], weight_B=torch.ones(1), noise=noise)
+            policy, Batch(examples=[example], weight_B=torch.ones(1), noise=noise, updates=0)
         )
         parts = torch.autograd.grad(loss_B.sum(), policy.parameters())
         gradients.append(torch.cat([part.flatten() for part in parts]))
@@ -178,3 +182,35 @@ def test_recipe_fills_only_the_settings_that_are_left_open():
 def test_training_on_guided_samples_without_a_baseline_warns(tmp_path, caplog, algorithm, guidance_scale, warns):
     make_pipeline_run(make_tiny_config(tmp_path, algorithm=algorithm, sampling={"guidance_scale": guidance_scale}))
     assert ("without a baseline" in caplog.text) is warns
+
+
+@dataclass(frozen=True, kw_only=True)
+class PlainImitation(Algorithm):
+    def loss(self, policy, batch):
+        return policy.per_sample_loss(batch.samples, batch.noise), {}
+
+
+@pytest.mark.integration
+def test_any_algorithm_that_imitates_guided_samples_warns(tmp_path, caplog):
+    algorithm = {"name": f"{__name__}:PlainImitation"}
+    config = make_tiny_config(tmp_path, algorithm=algorithm, sampling={"guidance_scale": 5.0})
+    build(config, pipeline=make_tiny_pipeline(), rewards={"redness": Redness()}, allow_code=True)
+    assert "without a baseline" in caplog.text
+
+
+@pytest.mark.parametrize("name", ["raft", "rest", "rwr", "dpo", "nft", "ram", "policy-gradient", "reward-gradient"])
+def test_no_default_imitates_images(name):
+    assert not build_algorithm(RunConfig(algorithm=name)).imitates_samples
+
+
+def test_loss_of_a_later_step_needs_the_old_weights():
+    policy = Denoiser()
+    sample = Sample(id="", prompt=Prompt(text="a"), seed=0, latents=torch.ones(3, 2, 2))
+    batch = Batch(
+        examples=[Example(sample=sample, others=(Example(sample=sample),))],
+        weight_B=torch.ones(1),
+        noise=policy.draw_noise([sample], torch.Generator()),
+        updates=1,
+    )
+    with pytest.raises(ConfigError, match="Learner"):
+        make_raft(baseline=True).loss(policy, batch)

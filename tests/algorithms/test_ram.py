@@ -52,7 +52,7 @@ def test_anchor_is_base_model_and_lagged_policy_is_ema():
     policy.color.data += 0.5
     example = Example(sample=Sample(id="x", prompt=PROMPT, seed=0, latents=torch.full((3, 2, 2), 2.0)))
     noise = TrainingNoise(eps=torch.zeros(1), quantile_B=torch.zeros(1), dropped_B=torch.zeros(1).bool())
-    batch = Batch(examples=[example], weight_B=torch.tensor([0.5]), noise=noise, use_ema=use_ema)
+    batch = Batch(examples=[example], weight_B=torch.tensor([0.5]), noise=noise, use_ema=use_ema, updates=0)
     loss_B, _ = Ram(multiplier=4.0).loss(policy, batch)
     assert loss_B.item() == pytest.approx((0.5 - (0 + 4 * 0.5 * (2 - 0.25))) ** 2)
 
@@ -68,7 +68,9 @@ def make_pipeline_batch(family: str) -> tuple[DiffusionPolicy, Batch]:
     )
     samples = policy.sample([Prompt(text="a red circle"), Prompt(text="a blue square")], [1, 2])
     noise = policy.draw_noise(samples, torch.Generator().manual_seed(0))
-    return policy, Batch(examples=[Example(sample=s) for s in samples], weight_B=torch.tensor([1.5, -0.5]), noise=noise)
+    return policy, Batch(
+        examples=[Example(sample=s) for s in samples], weight_B=torch.tensor([1.5, -0.5]), noise=noise, updates=0
+    )
 
 
 @pytest.mark.integration

@@ -42,6 +42,7 @@ def test_first_update_is_not_clipped_by_rounding(tmp_path, form):
         examples=[Example(sample=sample, step=1) for sample in samples],
         weight_B=torch.tensor([1.0, -1.0, 1.0, -1.0]),
         noise=policy.draw_noise(samples, torch.Generator()),
+        updates=0,
     )
     algorithm = make_policy_gradient(form=form, clip=1e-9)
 

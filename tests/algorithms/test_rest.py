@@ -217,7 +217,7 @@ def test_negative_weight_reverses_gradient():
     noise = TrainingNoise(eps=torch.zeros(2, 1), quantile_B=torch.zeros(2), dropped_B=torch.zeros(2, dtype=torch.bool))
     policy = PointPolicy()
     examples = [Example(sample=sample) for sample in samples]
-    batch = Batch(examples=examples, weight_B=torch.tensor([0.5, -1.0]), noise=noise)
+    batch = Batch(examples=examples, weight_B=torch.tensor([0.5, -1.0]), noise=noise, updates=0)
     loss_B, metrics = make_rest(loss_type="oac").loss(policy, batch)  # type: ignore[arg-type]
     assert loss_B.tolist() == [0.5, -4.0] and metrics["error"].tolist() == [1.0, 4.0]
     loss_B.sum().backward()

@@ -14,8 +14,8 @@ from PIL import Image
 from raftdiff.algorithms.sft import Sft
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Batch, Example, Phase, Prompt, Sample, TrainingNoise
+from raftdiff.loop.context import LoggingDisplay
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.loop.run import LoggingDisplay
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.samples import SampleStore
 from support.tiny_runs import (
@@ -116,6 +116,6 @@ def test_loss_is_per_sample_loss():
             return torch.tensor([float(len(sample.id)) for sample in samples])
 
     noise = TrainingNoise(eps=torch.zeros(2, 1), quantile_B=torch.zeros(2), dropped_B=torch.zeros(2, dtype=torch.bool))
-    batch = Batch(examples=RED[:2], weight_B=torch.ones(2), noise=noise)
+    batch = Batch(examples=RED[:2], weight_B=torch.ones(2), noise=noise, updates=0)
     assert Sft().loss(Policy(), batch)[0].tolist() == [6.0, 6.0]  # type: ignore[arg-type]
     assert Sft().select([], round=1, seed=0, phase=Phase(sampled_round=1)) == []

@@ -22,9 +22,9 @@ from raftdiff.assembly.build import build
 from raftdiff.config.schema import AdapterConfig, TrainingConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.types import Example, Prompt
+from raftdiff.loop.reward_values import compute_reward_values
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Session
-from raftdiff.loop.scoring import compute_reward_values
 from raftdiff.pipelines.diffusion.memory_savers import offload_components
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.reward_models.function import FunctionReward
@@ -32,8 +32,7 @@ from raftdiff.runtime.interrupts import Interrupted, StopRequest
 from raftdiff.runtime.sharding import shard_model
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.samples import SampleStore
-from raftdiff.training.trainer import Trainer
-from support.algorithms import make_raft
+from support.algorithms import make_learner, make_raft
 from support.families import CALLS
 from support.families.chat import make_qwen_image
 from support.processes import assert_same_samples, run_distributed
@@ -99,9 +98,9 @@ def compute_step_gradient(samples: int, batch_size: int) -> dict[str, list[float
     settings = TrainingConfig(
         learning_rate=1e-4, batch_size=batch_size, steps=1, weight_decay=0, max_grad_norm=1e9, micro_batch_size=2
     )
-    trainer = Trainer(policy, make_raft(), settings, seed=1, rounds=1, accelerator=Accelerator())
-    metrics = trainer.train(chosen, round=1)
-    (moments,) = trainer.optimizer.state.values()
+    learner = make_learner(policy, make_raft(), settings, seed=1)
+    metrics = learner.train(chosen, round=1)
+    (moments,) = learner.trainer.optimizer.state.values()
     return {"gradient": (moments["exp_avg"] / 0.1).tolist(), "loss": [metrics["loss"]]}
 
 
@@ -330,6 +329,6 @@ def test_missing_scores_of_other_rank_raise(tmp_path):
             replace(sample, id=str(sample.seed)) for sample in run.policy.sample(run.prompts, range(len(run.prompts)))
         ]
         with pytest.raises(DataError, match="2 of 4 scores"):
-            compute_reward_values(run, samples, run.rewards, session.store, 1, stop=session.stop)
+            compute_reward_values(session.context, samples, run.rewards, session.store, 1)
 
     run_distributed(work)

@@ -270,7 +270,9 @@ def test_preservation_compares_predictions_without_trigger(subject_run, subject,
         reference = policy.denoise(plain, noise).prediction
     expected = (policy.denoise(plain, noise).prediction - reference).square().mean().item()
     noise = replace(noise, dropped_B=torch.tensor([dropped]))  # this applies only to the loss of the subject
-    loss_B, metrics = subject_run.algorithm.loss(policy, Batch(examples=[example], weight_B=torch.ones(1), noise=noise))
+    loss_B, metrics = subject_run.algorithm.loss(
+        policy, Batch(examples=[example], weight_B=torch.ones(1), noise=noise, updates=0)
+    )
     assert metrics["error"].item() == pytest.approx(policy.per_sample_loss([example.sample], noise).item(), rel=1e-3)
     assert expected > 1e-3
     assert (loss_B - metrics["error"]).item() == pytest.approx(2 * expected, rel=1e-3)

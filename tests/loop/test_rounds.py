@@ -33,7 +33,7 @@ from raftdiff.core.errors import (
     WeightsError,
 )
 from raftdiff.core.types import Example, Prompt, Sample
-from raftdiff.loop.evaluation.evaluation import evaluate_run
+from raftdiff.loop.evaluation.evaluate import evaluate
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
@@ -41,6 +41,7 @@ from raftdiff.reward_models.image_stats import JpegReward
 from raftdiff.runtime import interrupts
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage import checkpoints as checkpoint
+from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.files import read_meta, verify_manifest
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import read_finished_reports, read_metrics
@@ -726,8 +727,10 @@ def test_sparse_evaluation_includes_base_and_last_round(tmp_path):
 def test_evaluate_with_new_seeds_leaves_run_unchanged(two_rounds):
     config = two_rounds
     before = {path: path.read_bytes() for path in config.folder.rglob("*") if path.is_file()}
-    more = config.model_copy(update={"evaluation": config.evaluation.model_copy(update={"seeds_per_prompt": 3})})
-    (base,), (aligned,) = evaluate_run(make_three_weights_run(more))
+    run = make_three_weights_run(config)
+    run.policy.load_adapter(CheckpointManager(config.paths.checkpoints).load(2).tensors("adapter"))
+    result = evaluate(run.policy, run.rewards, run.held_out, config, seeds_per_prompt=3)
+    (base,), (aligned,) = result.base, result.aligned
     assert len(base.per_sample["redness"]) == len(aligned.per_sample["redness"]) == 12
     assert aligned.metrics["redness"].mean != base.metrics["redness"].mean
     assert {path: path.read_bytes() for path in config.folder.rglob("*") if path.is_file()} == before

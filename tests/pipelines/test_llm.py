@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 import torch
-from accelerate import Accelerator
 from peft import PeftModel
 from transformers import (
     AutoModelForCausalLM,
@@ -34,8 +33,8 @@ from raftdiff.pipelines.language.model import LanguageModel, check_weights_dtype
 from raftdiff.pipelines.language.policy import LanguagePolicy
 from raftdiff.pipelines.language.sampler import sample_tokens
 from raftdiff.pipelines.lora.apply import load_lora, remove_policy_lora
-from raftdiff.training.trainer import Trainer
-from support.algorithms import make_dpo
+from raftdiff.training.learner import Learner
+from support.algorithms import make_dpo, make_learner
 from support.rounding import assert_same
 from support.tiny_text import CONTEXT, END, FAMILIES, PROMPTS, WORDS, make_tiny_language_model, make_tiny_tokenizer
 
@@ -786,9 +785,9 @@ def test_remote_code_is_never_run(tmp_path, monkeypatch):
 @pytest.mark.integration
 @pytest.mark.processor
 def test_multi_epoch_round_caches_reference_and_resume_is_exact():
-    def begin() -> Trainer:
+    def begin() -> Learner:
         config = TrainingConfig(learning_rate=0.05, batch_size=2, epochs=3)
-        return Trainer(make_perturbed_policy(), make_dpo(), config, seed=0, rounds=1, accelerator=Accelerator())
+        return make_learner(make_perturbed_policy(), make_dpo(), config, seed=0)
 
     whole, resumed, states = begin(), begin(), {}
     samples = whole.policy.sample([*ASKED, *ASKED, *ASKED], range(12))
@@ -800,4 +799,4 @@ def test_multi_epoch_round_caches_reference_and_resume_is_exact():
     assert whole.policy.passes == 3 * 3 * tokens + once
     resumed.load_state(states[5])
     resumed.train(pairs, round=1, first_step=5)
-    assert all(map(torch.equal, resumed.parameters, whole.parameters))
+    assert all(map(torch.equal, resumed.trainer.parameters, whole.trainer.parameters))

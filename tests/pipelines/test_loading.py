@@ -42,9 +42,9 @@ from raftdiff.pipelines.lora.files import read_header
 from raftdiff.pipelines.lora.lora import list_adapters
 from raftdiff.pipelines.pipeline_utils import check_weights_for_training
 from raftdiff.storage.files import publish_folder
-from raftdiff.training.trainer import Trainer
+from raftdiff.training.learner import Learner
 from support import tiny_models
-from support.algorithms import make_raft
+from support.algorithms import make_learner, make_raft
 from support.align import align
 from support.families import CALLS, FAMILIES, make_pipeline
 from support.policies import PROMPTS, SEEDS, build, make_batch, make_policy, perturb_adapter
@@ -408,8 +408,8 @@ def check_exact_resume(config: TrainingConfig) -> dict[str, torch.Tensor]:
     """Check that training resumes bit for bit from a checkpoint, and return the optimizer's state in it."""
     [sample, *_] = QuadraticPolicy().sample(PROMPTS[:1], SEEDS[:1])
 
-    def trainer(policy: Any) -> Trainer:
-        return Trainer(policy, make_raft(), config, seed=0, rounds=1, accelerator=Accelerator())
+    def trainer(policy: Any) -> Learner:
+        return make_learner(policy, make_raft(), config, seed=0)
 
     assert config.steps
     straight, states, half = trainer(QuadraticPolicy()), {}, config.steps // 2
@@ -451,14 +451,7 @@ def test_missing_8_bit_optimizer_names_extra(monkeypatch):
     with raises_one_line(
         r"training\.optimizer: adamw8bit needs .*pip install 'raftdiff\[bitsandbytes\]'", MissingExtraError
     ):
-        Trainer(
-            QuadraticPolicy(),
-            make_raft(),
-            TrainingConfig(optimizer="adamw8bit", learning_rate=1e-4),
-            seed=0,
-            rounds=1,
-            accelerator=Accelerator(),
-        )
+        make_learner(QuadraticPolicy(), make_raft(), TrainingConfig(optimizer="adamw8bit", learning_rate=1e-4), seed=0)
 
 
 # -- what is not a base for this ---------------------------------------------------------------------------------------

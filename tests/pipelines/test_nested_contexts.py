@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from raftdiff.config.schema import AdapterConfig
-from raftdiff.loop.evaluation.evaluation import evaluate_run
+from raftdiff.loop.evaluation.evaluate import evaluate
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.scheduler_patches import record_steps
 from support.families import make_batch, make_policy, perturb_adapter
@@ -71,8 +71,10 @@ def test_evaluate_reproduces_evaluations_of_ppo_run(tmp_path):
     """PPO enters `reference()` for each batch that it samples, also while the base model is evaluated."""
     sampling = {"batch_size": 4}
     config = make_text_config(tmp_path, **PPO, rounds=1, sampling=sampling, evaluation={"seeds_per_prompt": 4})
-    result = run_rounds(make_text_run(config))
-    [base], [aligned] = evaluate_run(make_text_run(config))
+    run = make_text_run(config)
+    result = run_rounds(run)
+    again = evaluate(run.policy, run.rewards, run.held_out, run.config)
+    [base], [aligned] = again.base, again.aligned
     assert base.metrics["goodness"].mean == pytest.approx(result.base[0].metrics["goodness"].mean)
     assert aligned.gains["goodness"].mean == pytest.approx(result.aligned[0].gains["goodness"].mean)
     assert aligned.gains["goodness"].mean != 0

@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 import importlib
+import inspect
 from pathlib import Path
 from types import ModuleType
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
+import raftdiff
 from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.assembly.rewards import build_reward
-from raftdiff.config.schema import RewardConfig
+from raftdiff.config.comparison import merge_settings
+from raftdiff.config.schema import RewardConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Group, Phase, Prompt, Sample, ScoredSample
 from raftdiff.loop.rounds import run_rounds
-from support.tiny_runs import make_three_weights_run, make_tiny_config, make_tiny_pipeline
+from support.tiny_runs import make_tiny_config, make_tiny_pipeline
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 
@@ -86,43 +90,43 @@ def test_reward_example_aligns_pipeline(my_reward, tmp_path):
     assert "colorfulness" in result.aligned[0].gains
 
 
-def select_weights(algorithm: Algorithm, groups: list[Group]) -> dict[str, float]:
+def select_pairs(algorithm: Algorithm, groups: list[Group]) -> dict[tuple[str, ...], float]:
     examples = algorithm.select(groups, round=1, seed=0, phase=Phase(sampled_round=1))
-    return {example.sample.id: example.weight for example in examples}
+    return {tuple(sample.id for sample in example.samples): example.weight for example in examples}
 
 
 def test_algorithm_example_weights_by_rank(my_algorithm):
-    # Of the two best of four: ln(2.5 / 1) = .916291 and ln(2.5 / 2) = .223144, times 2 over their sum of 1.139434.
-    expected = pytest.approx({"a-3": 1.608326, "a-0": 0.391674, "b-1": 1.0}, abs=1e-5)
-    algorithm = my_algorithm.RankWeighted(fraction=0.5)
-    assert (
-        select_weights(algorithm, [make_group("a", 3.0, None, 1.0, 4.0, 2.0), make_group("b", 0.0, 1.0, None)])
-        == expected
-    )
-    assert (
-        select_weights(algorithm, [make_group("a", 9.0, None, 1.0, 1e6, 4.0), make_group("b", 0.0, 0.1, None)])
-        == expected
-    )
+    algorithm = my_algorithm.RankWeighted(decay=0.25)
+    expected = {("a-3", "a-2"): 1.0, ("a-0", "a-4"): 0.25, ("b-1", "b-0"): 1.0}
+    for best in (4.0, 1e6):
+        groups = [make_group("a", 3.0, None, 1.0, best, 2.0), make_group("b", 0.0, 1.0, None)]
+        assert select_pairs(algorithm, groups) == expected
 
 
-def test_algorithm_example_skips_unscored_prompts(my_algorithm):
-    assert select_weights(my_algorithm.RankWeighted(), [make_group("a", None, None)]) == {}
+def test_algorithm_example_skips_unscored_and_tied_prompts(my_algorithm):
+    assert select_pairs(my_algorithm.RankWeighted(), [make_group("a", None, None), make_group("b", 1.0, 1.0)]) == {}
 
 
 def test_algorithm_example_rejects_invalid_settings(my_algorithm):
-    with pytest.raises(ValueError, match="fraction\n.*greater than 0"):
-        my_algorithm.RankWeighted(fraction=0)
+    with pytest.raises(ValueError, match="decay\n.*greater than 0"):
+        my_algorithm.RankWeighted(decay=0)
+
+
+def test_guide_shows_the_algorithm_of_the_example(my_algorithm):
+    guide = (EXAMPLES.parent / "docs" / "extending.md").read_text(encoding="utf-8")
+    assert inspect.getsource(my_algorithm.RankWeighted) in guide
 
 
 @pytest.mark.integration
-def test_algorithm_example_runs_from_config_and_raises_reward(my_algorithm, tmp_path):
-    chosen = {"name": "my_algorithm:RankWeighted", "options": {"fraction": 0.25}}
-    config = make_tiny_config(tmp_path, algorithm=chosen, sampling={"samples_per_prompt": 8}, training={"steps": 20})
+def test_algorithm_example_gains_on_toy_model_at_guidance_5(my_algorithm, tmp_path, caplog):
+    changes = {"output": str(tmp_path), "tracker": "none", "evaluation": {"max_final_seeds": 0}}
+    config = RunConfig.model_validate(merge_settings(my_algorithm.SETTINGS, changes))
+    assert config.sampling.guidance_scale == 5
     with pytest.raises(ConfigError, match="--allow-code"):
         build_algorithm(config)
-    result = run_rounds(make_three_weights_run(config, algorithm=build_algorithm(config, allow_code=True)))
-    assert [report.selected for report in result.reports[1:]] == [4 * 2, 4 * 2]
-    assert result.aligned[0].gains["redness"].mean > 10  # of 255
+    result = run_rounds(build(config, allow_code=True))
+    assert result.aligned[0].gains["shapes-rating"].low > 0.3
+    assert "without a baseline" not in caplog.text
 
 
 @pytest.mark.integration
@@ -136,10 +140,45 @@ def test_pipeline_example_aligns_saved_pipeline(align_any_pipeline, tmp_path):
     assert result.reports[-1].scored == 4
 
 
-@pytest.mark.slow
-def test_minimal_raft_improves_toy_model(monkeypatch, tmp_path):
+SHORT_RUN = {
+    "rounds": 3,
+    "prompts": {"per_round": 3},
+    "evaluation": {"seeds_per_prompt": 1, "every": 3, "max_final_seeds": 0, "other_prompts": []},
+    "tracker": "none",
+}
+BY_MODALITY = {
+    "IMAGE": {
+        "rewards": ["shapes-rating", "jpeg"],
+        "sampling": {"num_inference_steps": 9, "rollout_steps": 3, "batch_size": 8},
+        "evaluation": {"prompts": "shapes:single/5/2"},
+    },
+    "TEXT": {"evaluation": {"prompts": "shapes-text:translation/6/12"}},
+}
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("modality", BY_MODALITY)
+def test_minimal_raft_ends_with_the_weights_and_gains_of_align(modality, monkeypatch, tmp_path):
     monkeypatch.syspath_prepend(str(EXAMPLES))
-    monkeypatch.setattr("minimal_raft.NUM_ROUNDS", 1)
-    base_reward, aligned_reward = importlib.import_module("minimal_raft").main(tmp_path)
-    assert aligned_reward > base_reward + 0.3
-    assert (tmp_path / "pytorch_lora_weights.safetensors").is_file()
+    example = importlib.import_module("minimal_raft")
+    settings = merge_settings(getattr(example, modality), SHORT_RUN, BY_MODALITY[modality])
+    evaluated = example.train(RunConfig(**settings, output=str(tmp_path / "example")), tmp_path / "lora")
+
+    model = dict(settings.pop("model", {"path": "shapes"}))
+    prompts = settings.pop("prompts")
+    result = raftdiff.align(
+        model.pop("path"),
+        prompts["source"],
+        settings.pop("rewards"),
+        prompts_per_round=prompts["per_round"],
+        model=model,
+        output=str(tmp_path / "align"),
+        progress=False,
+        **settings,
+    )
+    [expected], [actual] = (list(folder.glob("*.safetensors")) for folder in (result.lora_path, tmp_path / "lora"))
+    assert result.exported.round == 3
+    assert any(tensor.any() for name, tensor in load_file(actual).items() if "lora_B" in name)
+    torch.testing.assert_close(load_file(actual), load_file(expected), rtol=0, atol=0)
+    assert evaluated.aligned[0].gains["reward"].mean == result.aligned[0].gains["reward"].mean
+    assert evaluated.verdict.kind == result.verdict.kind

@@ -27,7 +27,8 @@ from raftdiff.core.errors import WeightsError
 from raftdiff.core.policy import DenoiserOutput, Policy
 from raftdiff.core.reward import DifferentiableReward, WeightedReward
 from raftdiff.core.types import Example, Prompt, Sample, TrainingNoise
-from raftdiff.loop.run import Display, LoggingDisplay, Run
+from raftdiff.loop.context import Display, LoggingDisplay
+from raftdiff.loop.run import Run
 from raftdiff.reporting.tracking import Tracker
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.runtime.interrupts import Interrupted

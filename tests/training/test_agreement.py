@@ -20,7 +20,8 @@ from raftdiff.core.types import Example, Group, Prompt, Sample, ScoredSample
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.runtime.sharding import swap_parameters
 from raftdiff.training.agreement import choose_pairs, measure_agreement
-from raftdiff.training.trainer import Trainer
+from raftdiff.training.learner import Learner
+from support.algorithms import make_learner
 from support.processes import run_distributed
 from support.tiny_runs import make_pipeline_run, make_three_weights_run, make_tiny_config
 
@@ -90,9 +91,9 @@ def test_samples_that_were_trained_on_give_no_agreement(tmp_path):
     assert report.training["step_scale"] == pytest.approx(report.phase.lr_scale * math.sqrt(report.selected / 16))
 
 
-def make_trainer(tmp_path: Path, **training: Any) -> Trainer:
+def make_trainer(tmp_path: Path, **training: Any) -> Learner:
     run = make_three_weights_run(make_tiny_config(tmp_path, training=training))
-    return Trainer(run.policy, run.algorithm, run.config.training, seed=0, rounds=1, accelerator=run.accelerator)
+    return make_learner(run.policy, run.algorithm, run.config.training, seed=0)
 
 
 def test_agreement_is_rejected_for_a_policy_without_predictions(tmp_path):
@@ -101,8 +102,8 @@ def test_agreement_is_rejected_for_a_policy_without_predictions(tmp_path):
 
 
 def test_balanced_steps_take_turns_in_the_bands_with_gradients_of_one_norm(tmp_path, monkeypatch):
-    trainer = make_trainer(tmp_path, timesteps="balanced", steps=6)
-    policy = trainer.policy
+    learner = make_trainer(tmp_path, timesteps="balanced", steps=6)
+    policy = learner.policy
     compute_loss = policy.per_sample_loss
     bands = []
     norms = []
@@ -112,7 +113,7 @@ def test_balanced_steps_take_turns_in_the_bands_with_gradients_of_one_norm(tmp_p
         return 100 * 1e-6**noise.quantile_B * compute_loss(samples, noise)
 
     monkeypatch.setattr(policy, "per_sample_loss", fall_with_the_noise)
-    trainer.optimizer.register_step_pre_hook(lambda *_: norms.append(float(policy.color.grad.norm())))
-    trainer.train([Example(sample=sample) for sample in policy.sample([Prompt(text="a fox")] * 4, range(4))], round=1)
+    learner.trainer.optimizer.register_step_pre_hook(lambda *_: norms.append(float(policy.color.grad.norm())))
+    learner.train([Example(sample=sample) for sample in policy.sample([Prompt(text="a fox")] * 4, range(4))], round=1)
     assert bands == [{0}, {1}, {2}, {3}, {0}, {1}]
     assert norms == pytest.approx([1.0] * 6, rel=1e-4)

@@ -10,15 +10,15 @@ from pathlib import Path
 
 import pytest
 import torch
-from accelerate import Accelerator
 
 from raftdiff.config.schema import TrainingConfig
 from raftdiff.core.errors import ConfigError, TrainingError, WeightsError
 from raftdiff.core.policy import Policy
 from raftdiff.core.types import Example, Prompt, Sample, TrainingNoise
+from raftdiff.training.learner import Learner
 from raftdiff.training.round_size import compute_round_size
-from raftdiff.training.trainer import Trainer, _get_batch_indices
-from support.algorithms import make_raft
+from raftdiff.training.trainer import _get_batch_indices
+from support.algorithms import make_learner, make_raft
 from support.rounding import assert_same
 
 
@@ -78,14 +78,13 @@ def make_examples(*rows: tuple[float, float], weights: Sequence[float] | None = 
     return [Example(sample=s, weight=w) for s, w in zip(samples, weights or [1.0] * len(samples), strict=True)]
 
 
-def make_trainer(policy: LinearPolicy, *, rounds: int = 1, **settings) -> Trainer:
-    return Trainer(
+def make_trainer(policy: LinearPolicy, *, rounds: int = 1, **settings) -> Learner:
+    return make_learner(
         policy,
         make_raft(),
         TrainingConfig(**{"learning_rate": 0.1, "weight_decay": 0.0, "max_grad_norm": 1e9} | settings),
         seed=3,
         rounds=rounds,
-        accelerator=Accelerator(),
     )
 
 
@@ -115,7 +114,7 @@ def test_gradient_norm_is_clipped():
     free = LinearPolicy((1000.0, 0.0))
     loop = make_trainer(free, batch_size=1, steps=1, max_grad_norm=0.5)
     loop.train(make_examples((1, 0)), round=1)
-    (moments,) = loop.optimizer.state.values()
+    (moments,) = loop.trainer.optimizer.state.values()
     assert moments["exp_avg"].tolist() == pytest.approx([0.1 * 0.5, 0.0])  # (1 - beta_1) * gradient
 
 
@@ -130,7 +129,7 @@ def test_step_that_overflows_in_fp16_is_repeated_with_lower_loss_scale():
 
     assert metrics["skipped_steps"] == 0
     assert metrics["gradient_norm"] == 32
-    assert loop.scaler.get_scale() == 1024  # 32 * 2048 is above the largest fp16 number, 65504
+    assert loop.trainer.scaler.get_scale() == 1024  # 32 * 2048 is above the largest fp16 number, 65504
     assert torch.equal(policy.weight, expected.weight)
 
 
@@ -138,12 +137,12 @@ def test_gradient_that_is_nan_at_any_loss_scale_is_skipped_and_keeps_scale():
     policy = LinearPolicy()
     policy.weight.register_hook(lambda gradient: gradient * torch.nan)
     loop = make_trainer(policy, batch_size=1, steps=1, precision="fp16")
-    scale = loop.scaler.get_scale()
+    scale = loop.trainer.scaler.get_scale()
 
     metrics = loop.train(make_examples((4, 0)), round=1)
 
     assert metrics["skipped_steps"] == 1
-    assert loop.scaler.get_scale() == scale
+    assert loop.trainer.scaler.get_scale() == scale
 
 
 @pytest.mark.parametrize("micro_batch_size", [1, 2, 3, 4])
@@ -236,7 +235,7 @@ def test_nonfinite_gradient_step_is_skipped_and_counted():
     )
     unmoved = [i for i in range(6) if weights[i] == weights[i + 1]]
     assert [policy.batches[i] for i in unmoved] == [["2"]]
-    assert (metrics["steps"], metrics["skipped_steps"], loop.steps_done) == (5, 1, 5)
+    assert (metrics["steps"], metrics["skipped_steps"], loop.trainer.steps_done) == (5, 1, 5)
     assert math.isfinite(metrics["loss"]) and math.isfinite(metrics["gradient_norm"])
 
 
@@ -245,7 +244,7 @@ def test_three_skipped_steps_stop_with_weights_unchanged():
     loop = make_trainer(policy, batch_size=1, epochs=1)
     with pytest.raises(TrainingError, match=r"round 1, step 2: the gradient was not finite 3 times in a row; set"):
         loop.train(make_nan_examples(*range(6)), round=1)
-    assert policy.weight.tolist() == [1.0, 0.5] and not loop.optimizer.state
+    assert policy.weight.tolist() == [1.0, 0.5] and not loop.trainer.optimizer.state
 
 
 @pytest.mark.parametrize(
@@ -296,7 +295,7 @@ def test_oom_halves_micro_batch_with_same_result(caplog):
     loop = make_trainer(tight, batch_size=7, epochs=3)
     assert loop.train(SEVEN, round=1) == pytest.approx(expected, rel=1e-5)
     assert_same(tight.weight, roomy.weight)
-    assert loop.micro_batch_size == 1
+    assert loop.trainer.micro_batch_size == 1
     assert caplog.messages == [
         "out of memory with 7 samples at once (training.micro_batch_size); retrying with 3",
         "out of memory with 3 samples at once (training.micro_batch_size); retrying with 1",
@@ -307,7 +306,7 @@ def test_oom_halves_micro_batch_with_same_result(caplog):
 def test_oom_in_partial_batch_halves_actual_size():
     loop = make_trainer(LinearPolicy(memory=2), batch_size=32)
     loop.train(SEVEN, round=1)
-    assert loop.micro_batch_size == 1  # 7, 3, 1
+    assert loop.trainer.micro_batch_size == 1  # 7, 3, 1
 
 
 @pytest.mark.integration

@@ -35,6 +35,7 @@ class ForwardProcessAlgorithm(Algorithm):
 
     supported_policies = (ImagePolicy,)
     trains_on = "own samples"
+    imitates_samples = False  # the advantages of a prompt sum to zero
     min_samples_per_prompt = 2
 
     @classmethod

@@ -6,14 +6,17 @@ the model still generates the same ones. Scores are not cached, because a reward
 
 from __future__ import annotations
 
+import hashlib
+import json
 from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
 
+from raftdiff.config.loading import RUN_FORMAT
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.policy import Policy
 from raftdiff.core.types import Sample
-from raftdiff.loop.folder.fingerprints import hash_base_evaluation
-from raftdiff.loop.run import LoggingDisplay, Run, Session
-from raftdiff.loop.sampling import count_stored, run_jobs
+from raftdiff.loop.context import Context
+from raftdiff.loop.generation import count_stored, run_jobs
 from raftdiff.runtime.batches import group_indices
 from raftdiff.runtime.precision import DTYPES
 from raftdiff.storage.cache import Cache
@@ -25,43 +28,58 @@ BASE_ROUND = 0
 
 
 @contextmanager
-def cache_base_images(session: Session, jobs: Sequence[Sample], guidance_scale: float) -> Iterator[None]:
-    """Context manager that copies cached images into the run folder, and on exit caches those that the block added.
+def cache_base_images(
+    cache: Cache, policy: Policy, context: Context, jobs: Sequence[Sample], store: SampleStore, guidance_scale: float
+) -> Iterator[None]:
+    """Context manager that copies cached images into the store, and on exit caches those that the block added.
 
-    All processes must enter it, with the adapter off. It does nothing for language models, and if the run folder
+    All processes must enter it, with the adapter off. It does nothing for language models, and if the store
     already has some of the images.
     """
-    run = session.run
-    store = session.open_evaluation_store(guidance_scale)
-    first_batch, *other_batches = group_indices([job.size for job in jobs], run.config.sampling.batch_size)
-    is_worth_caching = run.config.model.modality == "image" and bool(other_batches)
-    if run.cache is None or not is_worth_caching or count_stored(jobs, store, BASE_ROUND, run.accelerator):
+    accelerator = context.accelerator
+    first_batch, *other_batches = group_indices([job.size for job in jobs], context.config.sampling.batch_size)
+    is_worth_caching = context.config.model.modality == "image" and bool(other_batches)
+    if not is_worth_caching or count_stored(jobs, store, BASE_ROUND, accelerator, keeps_other_samples=True):
         yield
         return
 
-    quiet_run = replace(run, display=LoggingDisplay())  # the block counts these images when it finds them
     probe_jobs = [jobs[index] for index in first_batch]
-    probe = run_jobs(quiet_run, probe_jobs, store, BASE_ROUND, stop=session.stop, guidance_scale=guidance_scale)
-    if not session.is_main:
-        session.wait_for_everyone()
+    # The block counts these images when it finds them.
+    probe = run_jobs(context.quiet, policy, probe_jobs, store, BASE_ROUND, guidance_scale=guidance_scale)
+    if not accelerator.is_main_process:
+        accelerator.wait_for_everyone()
         yield
         return
 
-    entry = _open_entry(run, run.cache, probe, guidance_scale)
+    entry = _open_entry(cache, context.config, _hash_inputs(context.config, policy, jobs, guidance_scale), probe)
     probe_shards = store.shards(BASE_ROUND)
     cached_shards = _copy_shards(entry, store, skip=probe_shards)
     if cached_shards:
-        run.display.log("reusing the base model's evaluation images from an earlier run")
-    session.wait_for_everyone()
+        context.display.log("reusing the base model's evaluation images from an earlier run")
+    accelerator.wait_for_everyone()
     yield
     _copy_shards(store, entry, skip={*probe_shards, *cached_shards})
 
 
-def _open_entry(run: Run, cache: Cache, probe: Sequence[Sample], guidance_scale: float) -> SampleStore:
-    model = run.config.model
+def _hash_inputs(config: RunConfig, policy: Policy, jobs: Sequence[Sample], guidance_scale: float) -> str:
+    """Hash what the images are known to depend on. Runs that differ only in rewards and training get the same."""
+    settings = config.model_dump(
+        include={
+            "model": True,
+            "adapter": {"reference"},
+            "sampling": {"batch_size", "num_inference_steps"},
+            "training": {"precision"},
+        }
+    )
+    samples = [(job.id, job.seed, job.size, job.prompt.metadata) for job in jobs]
+    inputs = [RUN_FORMAT, settings, guidance_scale, samples, policy.fingerprint(), policy.component_fingerprints()]
+    return hashlib.sha256(json.dumps(inputs, default=str).encode()).hexdigest()[:16]
+
+
+def _open_entry(cache: Cache, config: RunConfig, key: str, probe: Sequence[Sample]) -> SampleStore:
+    model = config.model
     images = [sample.image.to(DTYPES[model.dtype]) for sample in read_tensors(probe) if sample.image is not None]
-    key = f"evaluation-{hash_base_evaluation(run, guidance_scale)}"
-    return SampleStore(open_verified(cache, key, f"evaluation images of {model.path}", images))
+    return SampleStore(open_verified(cache, f"evaluation-{key}", f"evaluation images of {model.path}", images))
 
 
 def _copy_shards(source: SampleStore, target: SampleStore, *, skip: Container[int]) -> list[int]:

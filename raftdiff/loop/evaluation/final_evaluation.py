@@ -7,24 +7,34 @@ repeats at most one batch. All processes must call these functions.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
+from typing import Any
 
 from raftdiff.config.schema import ImageSize
 from raftdiff.core.errors import ScoringError, truncate
+from raftdiff.core.layout import RunPaths
 from raftdiff.core.references import ReferenceReward
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Evaluation, FinalPart, PairedEvaluation, RoundReport, Sample
-from raftdiff.loop import sampling, scoring, time_limit
+from raftdiff.loop import time_limit
 from raftdiff.loop.budget import count_full_size_ratio
-from raftdiff.loop.folder.checkpointing import load_export_adapter, restore_trainer
-from raftdiff.loop.folder.publishing import republish_round
+from raftdiff.loop.context import Context
+from raftdiff.loop.folder.checkpointing import load_export_adapter
+from raftdiff.loop.generation import make_evaluation_jobs, run_jobs
+from raftdiff.loop.reward_values import compute_reward_values
 from raftdiff.loop.run import Run, Session
+from raftdiff.runtime.batches import explain_out_of_memory
+from raftdiff.runtime.distributed import detect_lost_peers, shared_temporary_directory
+from raftdiff.runtime.interrupts import handle_stop_signals
+from raftdiff.storage.metrics import write_final_evaluation
+from raftdiff.storage.samples import SampleStore
 from raftdiff.verdict.evaluation import count_samples
 from raftdiff.verdict.sequential import choose_next_look, list_other_looks, needs_fresh_seeds
 from raftdiff.verdict.verdict import collect_evidence, correct_for_choice
 
-from .evaluation import add_side_metrics, evaluate_all_scales, evaluate_last_round, open_scratch_session
+from .interim import add_side_metrics, evaluate_interim, evaluate_last_round, evaluate_with_run
 from .references import set_baselines
 
 FRESH_SEED_OFFSET = 2**33
@@ -47,19 +57,16 @@ def complete_last_report(session: Session, reports: list[RoundReport]) -> None:
         num_stored_seeds = latest.seeds_per_prompt if part in reports[-1].final else 0
         return time_limit.get_seconds_left_after(run, reports, samples_per_seed * (num_seeds - num_stored_seeds)) >= 0
 
-    def load_chosen_round() -> None:
-        session.release_trainer()  # larger images need its memory
-        # Read each time: Windows cannot replace a checkpoint while its tensors are mapped.
-        run.policy.load_adapter(load_export_adapter(session.checkpoints.load(chosen.round)))
-
-    load_chosen_round()
-    for part, pair in _take_remaining_looks(session, chosen.round, final, has_time_for):
+    session.release_learner()  # larger images need its memory
+    run.policy.load_adapter(load_export_adapter(session.checkpoints.load(chosen.round)))
+    parts = _Parts(run, session.context, session.folder, chosen.round)
+    for part, pair in _take_remaining_looks(parts, final, has_time_for):
         last = reports[-1]
-        parts = {**last.final, part: _keep_side_metrics(pair, chosen) if part == "held-out" else pair}
-        reports[-1] = replace(last, final=parts, costs=(*last.costs, *session.collect_costs()))
-        restore_trainer(session, session.checkpoints.load(last.round))  # whose checkpoint is written again
-        republish_round(session, reports[-1], reports[:-1])
-        load_chosen_round()
+        pair = _keep_side_metrics(pair, chosen) if part == "held-out" else pair
+        reports[-1] = replace(last, final={**last.final, part: pair}, costs=(*last.costs, *session.collect_costs()))
+        if session.is_main:
+            session.check_lock()
+            write_final_evaluation(session.paths, reports[-1])
 
 
 def repeat_final_evaluation(run: Run, round: int, num_candidates: int) -> dict[FinalPart, PairedEvaluation]:
@@ -71,27 +78,34 @@ def repeat_final_evaluation(run: Run, round: int, num_candidates: int) -> dict[F
         num_candidates: the number of rounds that the run has evaluated on these prompts.
     """
     config = run.config
-    with open_scratch_session(run) as session:
-        set_baselines(session)
+    with (
+        explain_out_of_memory(),
+        detect_lost_peers(),
+        shared_temporary_directory(run.accelerator, config.folder.parent) as scratch,
+        handle_stop_signals() as stop,
+        run.offloading,
+    ):
+        context = run.create_context(stop)
+        folder = Path(scratch)
+        set_baselines(run, context, folder)
         final: dict[FinalPart, PairedEvaluation] = {}
         if not needs_fresh_seeds(config, len(run.held_out), num_candidates):
-            final["held-out"] = replace(_evaluate_both_models(session, round), num_candidates=num_candidates)
-        final |= dict(_take_remaining_looks(session, round, final))
+            final["held-out"] = replace(evaluate_interim(run, context, folder, round), num_candidates=num_candidates)
+        final |= dict(_take_remaining_looks(_Parts(run, context, folder, round), final))
         held_out = final["held-out"]
         with run.policy.reference():
-            base = add_side_metrics(session, 0, held_out.base)
-        held_out = replace(held_out, base=base, aligned=add_side_metrics(session, round, held_out.aligned))
-        return {**final, "held-out": correct_for_choice(config, held_out)}
+            base = add_side_metrics(run, context, folder, 0, held_out.base)
+        aligned = add_side_metrics(run, context, folder, round, held_out.aligned)
+        return {**final, "held-out": correct_for_choice(config, replace(held_out, base=base, aligned=aligned))}
 
 
 def _take_remaining_looks(
-    session: Session,
-    round: int,
+    parts: _Parts,
     taken: Mapping[FinalPart, PairedEvaluation],
     has_time_for: Callable[[FinalPart, int], bool] = lambda part, num_seeds: True,
 ) -> Iterator[tuple[FinalPart, PairedEvaluation]]:
     """Yield the first look at each part that `taken` lacks, and then further ones, which only take spare time."""
-    run = session.run
+    run = parts.run
     first_seeds: dict[FinalPart, int] = {
         "held-out": run.config.evaluation.seeds_per_prompt,
         "other-prompts": list_other_looks(run.config, len(run.other_prompts))[0],
@@ -99,7 +113,7 @@ def _take_remaining_looks(
     }
     latest = dict(taken)
     for part, num_seeds in first_seeds.items():
-        if part not in taken and (pair := PARTS[part](session, round, num_seeds)):
+        if part not in taken and (pair := parts.evaluate(part, num_seeds)):
             latest[part] = pair
             yield part, pair
 
@@ -110,7 +124,7 @@ def _take_remaining_looks(
                 run.display.log(f"the result is not clear, but the time is up; measure it with `{command}`")
                 return
             run.display.log(f"the result is not clear yet, so each prompt gets {next_seeds} seeds")
-            larger = PARTS[part](session, round, next_seeds)
+            larger = parts.evaluate(part, next_seeds)
             if larger is None or pair.aligned[0].per_sample.keys() - larger.aligned[0].per_sample.keys():
                 break  # a reward has failed since the last look, whose findings must not be lost
             pair = larger
@@ -129,96 +143,103 @@ def _keep_side_metrics(new: PairedEvaluation, old: PairedEvaluation) -> PairedEv
     return replace(new, base=merge(new.base, old.base[0]), aligned=merge(new.aligned, old.aligned[0]))
 
 
-# -- the parts. The seeds of a look include those of the earlier ones -------------------------------------------------
+@dataclass(frozen=True)
+class _Parts:
+    """The parts of the final evaluation of a round, whose adapter the policy has. All take fresh seeds."""
 
+    run: Run
+    context: Context
+    folder: Path
+    """The run folder, or one in its place."""
+    round: int
 
-def _evaluate_held_out(session: Session, round: int, num_seeds: int) -> PairedEvaluation:
-    session.run.display.log(f"evaluating round {round} on {num_seeds * len(session.run.held_out)} fresh seeds")
-    return _evaluate_both_models(_open_part(session, session.run, "held-out", num_seeds), round)
+    def evaluate(self, part: FinalPart, num_seeds: int) -> PairedEvaluation | None:
+        """Take a look at a part, or return None if the run has none. Its seeds include those of the earlier looks."""
+        if part == "full-size":
+            return self._evaluate_full_size(num_seeds)
+        if part == "other-prompts":
+            return self._evaluate_other_prompts(num_seeds)
+        self._log(f"on {num_seeds * len(self.run.held_out)} fresh seeds")
+        return self._evaluate(self.context, part, num_seeds)
 
+    @property
+    def _seed(self) -> int:
+        return self.run.config.seed + FRESH_SEED_OFFSET
 
-def _evaluate_full_size(session: Session, round: int, num_seeds: int) -> PairedEvaluation | None:
-    config = session.config
-    size = config.evaluation.full_size
-    if size is None:
-        return None
-    session.run.display.log(f"evaluating round {round} at {size.width}x{size.height} pixels")
-    batch_size = int(config.sampling.batch_size / count_full_size_ratio(config))  # as many pixels as in training
-    changes = {"sizes": [ImageSize(height=size.height, width=size.width)], "batch_size": max(1, batch_size)}
-    resized = config.model_copy(update={"sampling": config.sampling.model_copy(update=changes)})
-    part = _open_part(session, replace(session.run, config=resized), "full-size", num_seeds)
-    return _evaluate_both_models(part, round)
+    @property
+    def _first_scale(self) -> float:
+        return next(iter(self.run.config.evaluation.guidance_scales), self.run.policy.guidance_scale)
 
+    def _log(self, where: str) -> None:
+        self.context.display.log(f"evaluating round {self.round} {where}")
 
-def _evaluate_other_prompts(session: Session, round: int, num_seeds: int) -> PairedEvaluation | None:
-    """Evaluate with the rewards that can score both models' samples. None if the base model has no valid one."""
-    if not session.run.other_prompts:
-        return None
-    run = replace(session.run, held_out=session.run.other_prompts, cache=None)
-    run.display.log(f"evaluating round {round} on {len(run.held_out)} prompts of other kinds")
-    part = _open_part(session, run, "other-prompts", num_seeds)
-    jobs = sampling.make_held_out_jobs(part.config, run.held_out)
-    store = part.open_evaluation_store()
-    generate = partial(sampling.run_jobs, run, jobs, store, stop=part.stop, guidance_scale=part.guidance_scales[0])
-    with part.stage(round, "evaluate", 2 * len(jobs) * (1 + len(run.rewards) + len(run.held_out_rewards))):
-        with run.policy.reference():
-            base_samples = generate(0)
-        if all(sample.invalid_reason for sample in base_samples):
-            run.display.log("the base model has no valid sample for these prompts, so they are left out")
+    def _evaluate(self, context: Context, part: FinalPart, num_seeds: int, **changes: Any) -> PairedEvaluation:
+        return evaluate_with_run(
+            self.run,
+            context,
+            seeds_per_prompt=num_seeds,
+            seed=self._seed,
+            round=self.round,
+            folder=RunPaths(self.folder).final / part,
+            **changes,
+        )
+
+    def _evaluate_full_size(self, num_seeds: int) -> PairedEvaluation | None:
+        config = self.run.config
+        size = config.evaluation.full_size
+        if size is None:
             return None
-        samples_by_round = {0: base_samples, round: generate(round)}
-        rewards = [weighted for weighted in run.rewards if _can_judge(part, weighted, samples_by_round)]
-        judges = [weighted for weighted in run.held_out_rewards if _can_judge(part, weighted, samples_by_round)]
-    # Samples with NaN count against the model, and do not end the run.
-    lenient = run.config.model_copy(update={"max_failed": 1.0})
-    run = replace(run, config=lenient, rewards=rewards, held_out_rewards=judges)
-    return _evaluate_both_models(_open_part(session, run, "other-prompts", num_seeds), round)
+        self._log(f"at {size.width}x{size.height} pixels")
+        batch_size = int(config.sampling.batch_size / count_full_size_ratio(config))  # as many pixels as in training
+        changes = {"sizes": [ImageSize(height=size.height, width=size.width)], "batch_size": max(1, batch_size)}
+        resized = config.model_copy(update={"sampling": config.sampling.model_copy(update=changes)})
+        return self._evaluate(self.context, "full-size", num_seeds, config=resized, guidance_scales=[self._first_scale])
+
+    def _evaluate_other_prompts(self, num_seeds: int) -> PairedEvaluation | None:
+        """Evaluate with the rewards that can score both models' samples. None if the base model has no valid one."""
+        run = self.run
+        context = self.context
+        if not run.other_prompts:
+            return None
+        self._log(f"on {len(run.other_prompts)} prompts of other kinds")
+        jobs = make_evaluation_jobs(run.other_prompts, num_seeds, seed=self._seed, sizes=run.config.sampling.sizes)
+        store = context.open_evaluation_store(RunPaths(self.folder).final / "other-prompts", self._first_scale)
+        generate = partial(run_jobs, context, run.policy, jobs, store, guidance_scale=self._first_scale)
+        with context.stage(self.round, "evaluate", 2 * len(jobs) * (1 + len(run.rewards) + len(run.held_out_rewards))):
+            with run.policy.reference():
+                base_samples = generate(0)
+            if all(sample.invalid_reason for sample in base_samples):
+                context.display.log("the base model has no valid sample for these prompts, so they are left out")
+                return None
+            can_judge = partial(_can_judge, context, store, {0: base_samples, self.round: generate(self.round)})
+            rewards = list(filter(can_judge, run.rewards))
+            judges = list(filter(can_judge, run.held_out_rewards))
+        return self._evaluate(
+            replace(context, cache_base_images=None),
+            "other-prompts",
+            num_seeds,
+            prompts=run.other_prompts,
+            rewards=rewards,
+            held_out_rewards=judges,
+            guidance_scales=[self._first_scale],
+            # Samples with NaN count against the model, and do not end the run.
+            config=run.config.model_copy(update={"max_failed": 1.0}),
+        )
 
 
-PARTS: dict[FinalPart, Callable[[Session, int, int], PairedEvaluation | None]] = {
-    "held-out": _evaluate_held_out,
-    "other-prompts": _evaluate_other_prompts,
-    "full-size": _evaluate_full_size,
-}
-
-
-def _can_judge(session: Session, weighted: WeightedReward, samples_by_round: Mapping[int, Sequence[Sample]]) -> bool:
+def _can_judge(
+    context: Context, store: SampleStore, samples_by_round: Mapping[int, Sequence[Sample]], weighted: WeightedReward
+) -> bool:
     """Score both models' samples. A user's reward may know only the prompts of the run, without declaring it."""
     reward = weighted.reward
     if isinstance(reward, ReferenceReward):  # other prompts need not resemble the examples
         return False
-    store = session.open_evaluation_store()
     scores = {}
     try:
         for round, samples in samples_by_round.items():
-            values = scoring.compute_reward_values(session.run, samples, [weighted], store, round, stop=session.stop)
-            scores[round] = values[reward.name]
+            scores[round] = compute_reward_values(context, samples, [weighted], store, round)[reward.name]
     except ScoringError as error:
         cause = truncate(repr(error.__cause__)) if error.__cause__ else "no scores"
-        session.run.display.log(f"reward {reward.name!r} cannot judge these prompts ({cause})")
+        context.display.log(f"reward {reward.name!r} cannot judge these prompts ({cause})")
         return False
     return not scores[0].isnan().all()
-
-
-def _open_part(session: Session, run: Run, part: FinalPart, num_seeds: int) -> Session:
-    """Return a session of `run` on fresh seeds, in the folder of a part. Only `held-out` takes all guidance scales."""
-    config = run.config
-    scales = session.guidance_scales if part == "held-out" else session.guidance_scales[:1]
-    evaluation = {"seeds_per_prompt": num_seeds, "num_interim_prompts": None, "guidance_scales": scales}
-    changes = {
-        "output": str(session.paths.final),
-        "name": part,
-        "seed": config.seed + FRESH_SEED_OFFSET,
-        "evaluation": config.evaluation.model_copy(update=evaluation),
-    }
-    opened = Session(replace(run, config=config.model_copy(update=changes)), session.stop)
-    opened.cost_tracker = session.cost_tracker
-    return opened
-
-
-def _evaluate_both_models(session: Session, round: int) -> PairedEvaluation:
-    with session.run.policy.reference():
-        base = evaluate_all_scales(session, 0)
-    aligned = evaluate_all_scales(session, round, base)
-    num_seeds = session.config.evaluation.seeds_per_prompt
-    return PairedEvaluation(round=round, seeds_per_prompt=num_seeds, base=base, aligned=aligned)

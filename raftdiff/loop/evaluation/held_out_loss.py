@@ -25,7 +25,7 @@ def compute_held_out_loss(session: Session, round: int) -> float:
     """
     run = session.run
     total = 0.0
-    with session.stage(round, "judge", len(run.held_out_data)), session.trainer.use_ema():
+    with session.stage(round, "judge", len(run.held_out_data)), session.learner.use_ema():
         for index, example in enumerate(run.held_out_data):
             session.stop.check()
             sample = read_examples([example])[0].sample

@@ -11,10 +11,10 @@ from raftdiff.core.policy import Policy
 from raftdiff.core.types import Evaluation, Example, Interval
 from raftdiff.functional.preferences import pairwise_accuracy
 from raftdiff.functional.seeds import derive_sample_seed
-from raftdiff.loop.run import Run, Session
+from raftdiff.loop.context import Context
+from raftdiff.loop.run import Run
 from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.distributed import all_gather, rank_slice
-from raftdiff.runtime.interrupts import StopRequest
 from raftdiff.runtime.sharding import count_padding_passes
 from raftdiff.storage.sample_shards import read_examples
 from raftdiff.verdict.evaluation import HELD_OUT_PAIRS
@@ -22,7 +22,7 @@ from raftdiff.verdict.evaluation import HELD_OUT_PAIRS
 from .held_out_loss import draw_fixed_noise
 
 
-def add_pair_accuracy(session: Session, round: int, evaluation: Evaluation) -> Evaluation:
+def add_pair_accuracy(run: Run, context: Context, round: int, evaluation: Evaluation) -> Evaluation:
     """Add the preference accuracy on the held-out pairs to an evaluation. All processes must call this.
 
     This is the accuracy that DPO logs on its training pairs: the fraction of pairs in which the policy prefers the
@@ -30,20 +30,21 @@ def add_pair_accuracy(session: Session, round: int, evaluation: Evaluation) -> E
     `functional.losses.preference`. The base model has 50%, because a tie counts half.
 
     Args:
-        session: the run in progress.
+        run: the run, with its held-out pairs.
+        context: its stop request is checked before each pair.
         round: the evaluated round; 0 for the base model.
         evaluation: the evaluation of that round.
 
     Returns:
         A copy of `evaluation` with the metric `HELD_OUT_PAIRS` and, after round 0, its gain.
     """
-    pairs = session.run.held_out_data
+    pairs = run.held_out_data
     if round == 0:
         accuracy = Interval(mean=0.5, low=0.5, high=0.5, count=len(pairs))
         return replace(evaluation, metrics={HELD_OUT_PAIRS: accuracy, **evaluation.metrics})
 
-    with session.stage(round, "judge", len(pairs)):
-        margin_N = _compute_margins(session.run, session.stop)
+    with context.stage(round, "judge", len(pairs)):
+        margin_N = _compute_margins(run, context)
         accuracy = pairwise_accuracy(margin_N, [pair.sample.prompt.id for pair in pairs])
     gain = Interval(mean=accuracy.mean - 0.5, low=accuracy.low - 0.5, high=accuracy.high - 0.5, count=accuracy.count)
     return replace(
@@ -54,15 +55,15 @@ def add_pair_accuracy(session: Session, round: int, evaluation: Evaluation) -> E
 
 
 @torch.no_grad()
-def _compute_margins(run: Run, stop: StopRequest) -> np.ndarray:
+def _compute_margins(run: Run, context: Context) -> np.ndarray:
     """Compute the margin h of each held-out pair, [N]. The pairs are split across processes."""
     pairs = run.held_out_data
 
     def compute_margin(index: int) -> float:
-        stop.check()
+        context.stop.check()
         [pair] = read_examples([pairs[index]])
         seed = derive_sample_seed(run.config.seed, 0, HELD_OUT_PAIRS, index)
-        margin = _compute_margin(run.policy, pair, seed, run.batcher)
+        margin = _compute_margin(run.policy, pair, seed, context.batcher)
         run.display.advance(1)
         return margin
 

@@ -10,8 +10,9 @@ from raftdiff.core.references import NUM_BASELINE_SAMPLES, ReferenceReward
 from raftdiff.core.reward import Reward, split_frames
 from raftdiff.core.types import Sample
 from raftdiff.data.references import open_reference
-from raftdiff.loop.run import Session
-from raftdiff.loop.sampling import make_baseline_jobs, run_jobs
+from raftdiff.loop.context import Context
+from raftdiff.loop.generation import make_baseline_jobs, run_jobs
+from raftdiff.loop.run import Run, Session
 from raftdiff.reward_models.scoring import make_batcher
 from raftdiff.storage.reference_matches import MatchStore
 from raftdiff.storage.sample_shards import read_tensors
@@ -19,22 +20,21 @@ from raftdiff.storage.samples import open_baseline_store
 from raftdiff.verdict.validity import check_any_valid, check_finite
 
 
-def set_baselines(session: Session) -> None:
+def set_baselines(run: Run, context: Context, folder: Path) -> None:
     """Give samples of the base model to the rewards that need them. All processes must call this.
 
-    The samples are generated once and stored, so that a resumed run has the same rewards.
+    The samples are generated once and stored in `folder`, so that a resumed run has the same rewards.
 
     Raises:
         SamplingError: the base model generates NaN, or no valid sample.
     """
-    run = session.run
     rewards = [reward for reward in run.reference_rewards if reward.needs_baseline]
     if not rewards:
         return
     jobs = make_baseline_jobs(run.config, run.prompts or run.held_out)
-    store = open_baseline_store(session.folder)
-    with session.stage(0, "evaluate", len(jobs)), run.policy.reference():
-        samples = run_jobs(run, jobs, store, 0, stop=session.stop)
+    store = open_baseline_store(folder)
+    with context.stage(0, "evaluate", len(jobs)), run.policy.reference():
+        samples = run_jobs(context, run.policy, jobs, store, 0)
     check_finite(samples, run.config, trained_rounds=0)
     check_any_valid(samples)
     images = _read_valid_images(samples)

@@ -32,7 +32,7 @@ def save_checkpoint(session: Session, round: int, step: int, reports: Sequence[R
     costs = session.sum_costs() if step else ()  # those of finished rounds are in their reports
     if not session.is_main and not should_shard(run.accelerator):
         return
-    state = session.trainer.state()
+    state = session.learner.state()
     if not session.is_main:
         return
 
@@ -60,9 +60,9 @@ def save_checkpoint(session: Session, round: int, step: int, reports: Sequence[R
     session.checkpoints.save(round, step, state, meta, rounds_to_keep, extra_files, keep_step=keep_step)
 
 
-def restore_trainer(session: Session, checkpoint: Checkpoint) -> None:
+def restore_learner(session: Session, checkpoint: Checkpoint) -> None:
     """Restore the adapter and the rest of the training state."""
-    session.trainer.load_state({name: checkpoint.tensors(name) for name in checkpoint.meta["parts"]})
+    session.learner.load_state({name: checkpoint.tensors(name) for name in checkpoint.meta["parts"]})
 
 
 def _list_needed_rounds(run: Run, reports: Sequence[RoundReport]) -> list[int]:

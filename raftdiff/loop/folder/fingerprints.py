@@ -15,14 +15,13 @@ from pathlib import Path
 
 import torch
 
-from raftdiff.config.loading import RUN_FORMAT
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ChangedRunError, DataError, ResumeError, WeightsError, truncate
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Sample
+from raftdiff.loop.generation import make_held_out_jobs
 from raftdiff.loop.run import Run, Session
-from raftdiff.loop.sampling import make_held_out_jobs
 from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.checks import Check, report_check
 from raftdiff.runtime.distributed import all_gather, broadcast
@@ -129,26 +128,6 @@ def _evaluation_fingerprints(run: Run) -> dict[str, str]:
 
 def _name_components(fingerprints: Mapping[str, str]) -> dict[str, str]:
     return {f"the model's {name}": fingerprint for name, fingerprint in fingerprints.items()}
-
-
-def hash_base_evaluation(run: Run, guidance_scale: float) -> str:
-    """Hash the inputs and settings that the base model's held-out samples are known to depend on.
-
-    Returns:
-        A hash that is the same for runs that differ only in their rewards and in how they train.
-    """
-    config = run.config
-    settings = config.model_dump(
-        include={
-            "seed": True,
-            "model": True,
-            "adapter": {"reference"},
-            "sampling": {"batch_size", "num_inference_steps", "sizes"},
-            "training": {"precision"},
-            "evaluation": {"seeds_per_prompt", "num_interim_prompts"},
-        }
-    )
-    return _hash([RUN_FORMAT, settings, guidance_scale, run.policy.fingerprint(), _evaluation_fingerprints(run)])
 
 
 def _changed_names(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:

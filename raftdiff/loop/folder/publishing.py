@@ -214,7 +214,7 @@ def save_round_lora(session: Session, round: int) -> None:
     if not session.is_main or run.config.adapter.method == "full":
         return
     meta = {"round": round, "fingerprint": run.policy.fingerprint()}
-    with publish_folder(session.paths.round_lora(round), meta=meta) as staging, session.trainer.use_ema():
+    with publish_folder(session.paths.round_lora(round), meta=meta) as staging, session.learner.use_ema():
         run.policy.save(staging, build_provenance(run.config, run.data, run.initial_tags))
         for file in staging.rglob("*.safetensors"):
             sort_header(file)

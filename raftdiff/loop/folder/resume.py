@@ -20,10 +20,12 @@ from raftdiff.core.errors import ChangedRunError, OutageError, PeerError, Resume
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import StageCost
 from raftdiff.loop.budget import count_rounds_per_checkpoint
+from raftdiff.loop.context import Display
 from raftdiff.loop.early_stopping import compute_next_phase, decide
 from raftdiff.loop.evaluation.references import set_baselines
-from raftdiff.loop.run import Display, Run, Session
-from raftdiff.loop.sampling import choose_prompts, count_stored, make_round_jobs
+from raftdiff.loop.generation import count_stored, make_round_jobs
+from raftdiff.loop.run import Run, Session
+from raftdiff.loop.sampling import choose_prompts
 from raftdiff.loop.trial import probe_servers, run_trial_step
 from raftdiff.runtime.checks import read_checks
 from raftdiff.runtime.distributed import broadcast, check_shared_folder
@@ -38,11 +40,11 @@ from raftdiff.storage.files import (
     write_file,
 )
 from raftdiff.storage.lock import RunLock
-from raftdiff.storage.metrics import parse_metrics
+from raftdiff.storage.metrics import discard_final_evaluations, parse_metrics
 from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.samples import SampleStore, open_baseline_store
 
-from .checkpointing import get_reward_sources, restore_trainer
+from .checkpointing import get_reward_sources, restore_learner
 from .fingerprints import check_fingerprints, check_rewards_unchanged, compute_fingerprints, may_move, save_fingerprints
 from .initial_lora import keep_initial_lora
 from .kept_samples import discard_old_samples
@@ -148,7 +150,7 @@ def _check_inputs(session: Session, checkpoint: Checkpoint | None, *, started: b
     # Even a new run of `compare` has the base model's samples and scores, from an earlier one.
     has_baseline = started or bool(open_baseline_store(session.folder).rounds())
     if broadcast(run.accelerator, has_baseline):
-        set_baselines(session)
+        set_baselines(run, session.context, session.folder)
     check_rewards_unchanged(session)
     return fingerprints
 
@@ -174,7 +176,7 @@ def _save_inputs(run: Run, fingerprints: dict[str, str], *, started: bool) -> No
 def _restore_session(session: Session, checkpoint: Checkpoint, costs: list[StageCost]) -> None:
     """Load the trainer and the checks of a checkpoint, and add the costs that no report has yet."""
     run = session.run
-    restore_trainer(session, checkpoint)
+    restore_learner(session, checkpoint)
     run.checks.extend(read_checks(checkpoint.meta))
     for cost in costs:
         # The work is a sum over all processes. Each still needs every stage, because they are summed one by one.
@@ -364,6 +366,7 @@ def _reset_folder(session: Session, checkpoint: Checkpoint | None, provisional: 
     clean_staging(session.folder)
     if checkpoint:  # before anything is written: `keep_samples` may have changed because the disk is full
         discard_old_samples(session, parse_metrics(checkpoint.file(metrics_path.name), metrics_path))
+    discard_final_evaluations(session.paths, after_round=checkpoint.round if checkpoint else 0)
     _discard_later_samples(session.run, session.store, checkpoint)
     if provisional is not None:
         remove(provisional.folder)

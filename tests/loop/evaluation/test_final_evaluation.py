@@ -19,14 +19,14 @@ from raftdiff.assembly.prompts import build_other_prompts, build_prompts
 from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import load_preset
 from raftdiff.config.schema import RunConfig
-from raftdiff.core.errors import ConfigError, ScoringError
+from raftdiff.core.errors import ConfigError, DataError, ScoringError
 from raftdiff.core.types import NON_FINITE_PIXELS, Prompt, Sample
 from raftdiff.loop import time_limit
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run, open_session
 from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.reward_models.function import FunctionReward
-from raftdiff.storage.metrics import needs_resume
+from raftdiff.storage.metrics import needs_resume, parse_metrics, read_metrics
 from raftdiff.storage.samples import open_evaluation_store
 from raftdiff.workflows.evaluate import evaluate_lora
 from support.tiny_runs import (
@@ -134,6 +134,42 @@ def test_no_checkpoint_is_mapped_when_it_is_deleted(tmp_path, monkeypatch):
     for rounds in (1, 4):
         run_rounds(make_run(configure(tmp_path, rounds, other_prompts=OTHER_PROMPTS)), resume=rounds > 1)
     assert set(is_mapped) == {False}
+
+
+def test_extended_run_generates_no_final_sample_twice(tmp_path, monkeypatch):
+    """After one round, the interim evaluation is the first look, so each stored batch mixes seeds of several looks."""
+    generated = []
+
+    def train(rounds: int) -> None:
+        run = make_run(configure(tmp_path, rounds), noise)
+        generate = run.policy.sample
+
+        def record(*args: Any, **kwargs: Any) -> list[Sample]:
+            samples = generate(*args, **kwargs)
+            if "fresh seeds" in run.display.text:
+                generated.extend((sample.seed, sample.image.numpy().tobytes()) for sample in samples)
+            return samples
+
+        monkeypatch.setattr(run.policy, "sample", record)
+        assert run_rounds(run, resume=rounds > 1).final["held-out"].seeds_per_prompt == 7
+
+    train(1)
+    train(3)
+    assert len(generated) == len(set(generated)) >= 2 * 7 * len(PROMPTS)
+
+
+def test_final_evaluation_has_a_file_of_its_own_which_resuming_repairs(tmp_path):
+    config = configure(tmp_path)
+    result = run_rounds(make_run(config, noise))
+    assert not parse_metrics(config.paths.metrics.read_bytes(), config.paths.metrics)[-1].final
+    assert read_metrics(config.paths.metrics)[-1].final.keys() == {"held-out"}
+    file = config.paths.final_results(2)
+    file.write_bytes(file.read_bytes().replace(b'"seeds_per_prompt":7', b'"seeds_per_prompt":8'))
+    with pytest.raises(DataError, match="raftdiff resume"):
+        read_metrics(config.paths.metrics)
+    run = make_run(config, noise)
+    assert run_rounds(run, resume=True).final == result.final
+    assert run.policy.passes == 0
 
 
 def test_looks_that_exceed_the_time_limit_are_left_for_a_resume(tmp_path, monkeypatch):
@@ -288,4 +324,4 @@ def test_trainer_is_freed_before_offloaded_models_return(tmp_path):
         assert trainer() is None
 
     with open_session(replace(make_run(configure(tmp_path)), offloading=offloading())) as session:
-        trainer = weakref.ref(session.trainer)
+        trainer = weakref.ref(session.learner.trainer)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -21,10 +20,10 @@ from raftdiff.config.schema import ReferencesConfig, RunConfig
 from raftdiff.core.errors import DataError, ResumeError
 from raftdiff.core.types import Prompt
 from raftdiff.data.references import load_references
-from raftdiff.loop.evaluation.evaluation import evaluate_run
 from raftdiff.reporting.model_card import build_provenance
 from raftdiff.reward_models.reference_similarity import ReferenceSimilarityReward
 from raftdiff.storage.samples import SampleStore, open_baseline_store, open_evaluation_store
+from raftdiff.workflows.evaluate import evaluate_lora
 from support.cli import run_cli, run_cli_failing
 from support.gpu import needs_gpu
 from support.references import BLUE, RED, TOY_REFERENCE_REWARDS, read_training_captions, save_tiny_dino, write_examples
@@ -251,8 +250,7 @@ def test_plan_counts_examples_of_sft(tmp_path):
 
 @pytest.mark.integration
 def test_evaluate_repeats_scores_of_run(finished):
-    run = replace(make_pipeline_run(finished.config), prompts=[Prompt(text="not what the baseline shows")])
-    [base], _ = evaluate_run(run)
+    [base] = evaluate_lora(finished.folder, pipeline=make_tiny_pipeline(), rewards={"redness": Redness()}).base
     name = "reference-similarity"
     assert base.per_sample[name] == pytest.approx(finished.base[0].per_sample[name], abs=1e-5)
 

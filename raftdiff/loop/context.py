@@ -1,0 +1,92 @@
+"""What generating, scoring and evaluating need in a process, with or without a run folder."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field, replace
+from functools import cache
+from pathlib import Path
+from typing import Protocol
+
+from accelerate import Accelerator
+
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.types import RoundReport, Sample
+from raftdiff.runtime.batches import AdaptiveBatcher
+from raftdiff.runtime.cost_tracker import CostTracker
+from raftdiff.runtime.interrupts import StopRequest
+from raftdiff.storage.samples import SampleStore, open_evaluation_store
+from raftdiff.verdict.diversity import Signature
+
+logger = logging.getLogger(__name__)
+
+
+class Display(Protocol):
+    """A progress display for a run. By default, it only logs messages."""
+
+    def stage(self, round: int, name: str, total: int) -> None:
+        """Show that a stage has started.
+
+        Args:
+            round: the round that the stage belongs to.
+            name: the name of the stage, such as `sample` or `train`.
+            total: the number of steps in the stage.
+        """
+        return None
+
+    def advance(self, count: int = 1, metrics: Mapping[str, float] | None = None) -> None:
+        """Advance the current stage.
+
+        Args:
+            count: the number of steps finished since the last call.
+            metrics: in training, the metrics of the last optimizer step.
+        """
+        return None
+
+    def on_round_end(self, report: RoundReport) -> None:
+        """Show the result of a round."""
+        return None
+
+    def log(self, message: str) -> None:
+        """Show a message."""
+        logger.info(message)
+
+
+class LoggingDisplay(Display):
+    """A display without progress bars; messages go to the log."""
+
+
+BaseImageCache = Callable[["Context", Sequence[Sample], SampleStore, float], AbstractContextManager[None]]
+"""Returns a context manager in which the base model generates these jobs into a store, at a guidance scale."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Context:
+    """The settings, processes, progress display and stop request of the stages that generate and score samples."""
+
+    config: RunConfig
+    accelerator: Accelerator
+    batcher: AdaptiveBatcher
+    """Splits the passes that measure the policy. All of them keep the size that fits."""
+    display: Display = field(default_factory=LoggingDisplay)
+    stop: StopRequest = field(default_factory=StopRequest)
+    """The stop request, which stages check at their safe points."""
+    cost_tracker: CostTracker = field(default_factory=lambda: CostTracker(dict))
+    cache_base_images: BaseImageCache | None = None
+    open_evaluation_store: Callable[[Path, float], SampleStore] = field(
+        default_factory=lambda: cache(open_evaluation_store)  # a store verifies each file only once
+    )
+    base_signatures: dict[Path, list[Signature]] = field(default_factory=dict)
+    """The signatures of the base model's held-out samples, by the folder of their store."""
+
+    @property
+    def quiet(self) -> Context:
+        """The same without progress, for work that the present stage does not count."""
+        return replace(self, display=LoggingDisplay())
+
+    def stage(self, round: int, name: str, total: int) -> AbstractContextManager[None]:
+        """Show the start of a stage, and return a context manager that adds the cost of its block to that stage."""
+        self.display.stage(round, name, total)
+        return self.cost_tracker.stage(name)

@@ -1,0 +1,250 @@
+"""Compare a policy with its base model on the same prompts and seeds. Every evaluation goes through `evaluate`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, nullcontext
+from dataclasses import dataclass, replace
+from functools import cached_property
+from pathlib import Path
+
+from accelerate import Accelerator
+
+from raftdiff.config.schema import RewardConfig, RunConfig
+from raftdiff.core.errors import ConfigError
+from raftdiff.core.policy import Policy
+from raftdiff.core.reward import Reward, WeightedReward
+from raftdiff.core.types import Evaluation, PairedEvaluation, Prompt, Sample
+from raftdiff.loop.context import Context
+from raftdiff.loop.generation import count_stored, make_evaluation_jobs, run_jobs
+from raftdiff.loop.log_ratios import compute_text_log_ratios
+from raftdiff.loop.reward_values import compute_reward_values
+from raftdiff.reward_models.function import FunctionReward
+from raftdiff.reward_models.scoring import BatchedFeatures, mask_inapplicable
+from raftdiff.runtime.batches import explain_out_of_memory
+from raftdiff.runtime.distributed import shared_temporary_directory
+from raftdiff.runtime.torch_state import default_torch_state
+from raftdiff.storage.samples import SampleStore
+from raftdiff.training.drift import make_probe_batcher
+from raftdiff.verdict.diversity import Signature
+from raftdiff.verdict.evaluation import compute_statistics, summarize_evaluation
+from raftdiff.verdict.history import History
+from raftdiff.verdict.validity import check_any_valid, check_finite
+from raftdiff.verdict.verdict import Verdict, judge_model
+
+from .distances import DistanceCollector, read_signatures
+
+RewardLike = WeightedReward | Reward | Callable
+
+
+@dataclass(frozen=True, kw_only=True)
+class PolicyEvaluation:
+    """The evaluations of a policy and its base model on the same prompts and seeds."""
+
+    config: RunConfig
+    """The settings that were used."""
+    pair: PairedEvaluation
+
+    @property
+    def base(self) -> tuple[Evaluation, ...]:
+        """The base model at each guidance scale."""
+        return self.pair.base
+
+    @property
+    def aligned(self) -> tuple[Evaluation, ...]:
+        """The policy at each guidance scale, with its `gains` over the base model."""
+        return self.pair.aligned
+
+    @cached_property
+    def verdict(self) -> Verdict:
+        """Whether the policy has changed, has a fault, and is better, by these samples alone."""
+        return judge_model(History.from_pair(self.config, self.pair), {"held-out": self.pair})
+
+
+@explain_out_of_memory()
+@default_torch_state()
+def evaluate(
+    policy: Policy,
+    rewards: Sequence[RewardLike],
+    prompts: Sequence[Prompt | str],
+    config: RunConfig | None = None,
+    *,
+    held_out_rewards: Sequence[RewardLike] = (),
+    seeds_per_prompt: int | None = None,
+    seed: int | None = None,
+    guidance_scales: Sequence[float] = (),
+    round: int = 1,
+    base: Sequence[Evaluation] = (),
+    is_offline: bool = False,
+    folder: str | Path | None = None,
+    context: Context | None = None,
+) -> PolicyEvaluation:
+    """Compare a policy with its base model on the same prompts and seeds, and judge it. All processes must call this.
+
+    Samples go through files, so memory does not grow with their number.
+
+    Args:
+        policy: the model, with the adapter to evaluate. The base model is `policy.reference()`.
+        rewards: those that should have improved: Reward objects with or without a weight, or functions
+            `f(images, prompts) -> scores`.
+        prompts: the prompts. Use some that were not trained on, and at least 12 for a clear verdict.
+        config: the settings, such as `sampling.batch_size` and `combine`. By default, those of a default run.
+        held_out_rewards: rewards that were not trained on, and only judge.
+        seeds_per_prompt: the number of samples for each prompt, instead of `evaluation.seeds_per_prompt`.
+        seed: fixes the seeds of the samples, instead of `config.seed`.
+        guidance_scales: those to evaluate at, instead of `evaluation.guidance_scales` or else the policy's own.
+        round: the number under which the policy's samples are stored and reported. 0 evaluates only the base model.
+        base: the `base` of an earlier result with these prompts and seeds, which is then not evaluated again.
+        is_offline: whether the policy was trained on data instead of the rewards. See `Evaluation.is_offline`.
+        folder: where to keep the samples and scores, instead of a temporary folder. Those that it has for this `round`
+            or for the base model are reused, so give each model its own `round`.
+        context: the processes, progress display and stop request of a run in progress.
+
+    Returns:
+        The evaluations of both models, and the verdict.
+
+    Raises:
+        ConfigError: there are no prompts, two rewards have the same name, or `folder` was used with another `seed`.
+        SamplingError: a model generates NaN, or the base model no valid sample.
+        ScoringError: a reward failed on more samples than `max_failed` allows.
+
+    Examples:
+        >>> run = raftdiff.build(raftdiff.RunConfig(sampling={"num_inference_steps": 2}))
+        >>> result = raftdiff.evaluate(run.policy, run.rewards, ["a red cross", "a blue circle"])
+        >>> result.verdict.kind  # nothing has been trained
+        'unchanged'
+    """
+    if not prompts:
+        raise ConfigError("evaluate(): there are no prompts")
+    config = config or RunConfig.model_validate({"model": {"modality": policy.modality}})
+    trained = [_as_weighted(reward) for reward in rewards]
+    held_out = [_as_weighted(reward) for reward in held_out_rewards]
+    if context is None:
+        config = _name_rewards(config, trained, held_out)
+        accelerator = Accelerator()
+        context = Context(config=config, accelerator=accelerator, batcher=make_probe_batcher(config, accelerator))
+    seeds_per_prompt = seeds_per_prompt or config.evaluation.seeds_per_prompt
+    jobs = make_evaluation_jobs(
+        [Prompt(text=prompt) if isinstance(prompt, str) else prompt for prompt in prompts],
+        seeds_per_prompt,
+        seed=config.seed if seed is None else seed,
+        sizes=config.sampling.sizes,
+    )
+    scales = guidance_scales or config.evaluation.guidance_scales or [policy.guidance_scale]
+
+    with ExitStack() as stack:
+        folder = folder or stack.enter_context(shared_temporary_directory(context.accelerator, config.folder.parent))
+        context = replace(context, config=config)
+        evaluator = _Evaluator(policy, trained, held_out, jobs, scales, Path(folder), context, is_offline)
+        if not base:
+            with policy.reference():
+                base = evaluator.evaluate(0)
+        aligned = evaluator.evaluate(round, base) if round else base
+    pair = PairedEvaluation(round=round, seeds_per_prompt=seeds_per_prompt, base=tuple(base), aligned=tuple(aligned))
+    return PolicyEvaluation(config=config, pair=pair)
+
+
+def _as_weighted(reward: RewardLike) -> WeightedReward:
+    if isinstance(reward, WeightedReward):
+        return reward
+    return WeightedReward(reward=reward if isinstance(reward, Reward) else FunctionReward(reward))
+
+
+def _name_rewards(
+    config: RunConfig, trained: Sequence[WeightedReward], held_out: Sequence[WeightedReward]
+) -> RunConfig:
+    """Put the names and weights of the rewards into the settings, where the verdict reads them."""
+    names = [weighted.reward.name for weighted in (*trained, *held_out)]
+    if len(set(names)) < len(names):
+        raise ConfigError(f"evaluate(): the rewards are called {', '.join(names)}; give each its own name")
+    known = {reward.reported_name: reward for reward in (*config.rewards, *config.evaluation.held_out_rewards)}
+
+    def describe(weighted: WeightedReward) -> RewardConfig:
+        reward = known.get(weighted.reward.name) or RewardConfig(name=weighted.reward.name)
+        return reward.model_copy(update={"weight": weighted.weight})
+
+    evaluation = config.evaluation.model_copy(update={"held_out_rewards": list(map(describe, held_out))})
+    return config.model_copy(update={"rewards": list(map(describe, trained)), "evaluation": evaluation})
+
+
+@dataclass(frozen=True)
+class _Evaluator:
+    """What both models of an evaluation have in common."""
+
+    policy: Policy
+    trained: Sequence[WeightedReward]
+    held_out: Sequence[WeightedReward]
+    jobs: Sequence[Sample]
+    scales: Sequence[float]
+    folder: Path
+    context: Context
+    is_offline: bool
+
+    def evaluate(self, round: int, base: Sequence[Evaluation] = ()) -> list[Evaluation]:
+        """Evaluate the policy as it is now at each scale, with its gains over `base`, which is empty in round 0."""
+        steps_per_job = 1 + len(self.trained) + len(self.held_out)  # each is generated, then scored by each reward
+        with self.context.stage(round, "evaluate", len(self.jobs) * steps_per_job * len(self.scales)):
+            return [
+                self._evaluate_at(scale, round, base[index] if base else None)
+                for index, scale in enumerate(self.scales)
+            ]
+
+    def _evaluate_at(self, scale: float, round: int, base: Evaluation | None) -> Evaluation:
+        context = self.context
+        config = context.config
+        rewards = [*self.trained, *self.held_out]
+        store = context.open_evaluation_store(self.folder, scale)
+        use_cache = context.cache_base_images if base is None else None
+        with use_cache(context, self.jobs, store, scale) if use_cache else nullcontext():
+            samples = run_jobs(context, self.policy, self.jobs, store, round, rewards=rewards, guidance_scale=scale)
+            check_finite(samples, config, trained_rounds=round)
+        if any(sample.seed != job.seed for sample, job in zip(samples, self.jobs, strict=True)):
+            raise ConfigError(f"{self.folder} has samples of these prompts with another seed; choose another folder")
+        if base is None:
+            check_any_valid(samples)
+
+        features = next((weighted.reward.features for weighted in rewards if weighted.reward.features), None)
+        collector = DistanceCollector(samples, features and BatchedFeatures(features, config.sampling.batch_size))
+        values = compute_reward_values(context, samples, rewards, store, round, on_read=collector.add)
+        signatures, diversity = collector.gather()
+        if base is None:
+            context.base_signatures[store.paths.folder] = signatures
+        base_signatures = [] if base is None else load_base_signatures(context, self.policy, self.jobs, store, scale)
+
+        weights = {weighted.reward.name: weighted.weight for weighted in self.trained}
+        untrained = [weighted.reward for weighted in rewards if not weights.get(weighted.reward.name)]
+        return summarize_evaluation(
+            samples,
+            values,
+            weights=weights,
+            combine=config.combine,
+            statistics=compute_statistics(samples, signatures, base_signatures),
+            guidance_scale=scale,
+            diversity=diversity,
+            kl=compute_text_log_ratios(context, self.policy, samples, is_base=base is None),
+            judges=[reward.name for reward in untrained if not reward.is_statistic],
+            is_offline=self.is_offline,
+            base=base,
+            inapplicable=mask_inapplicable(samples, rewards),
+        )
+
+
+def load_base_samples(
+    context: Context, policy: Policy, jobs: Sequence[Sample], store: SampleStore, guidance_scale: float
+) -> list[Sample]:
+    """List the base model's samples. Those that are corrupt or missing are generated again."""
+    is_complete = count_stored(jobs, store, 0, context.accelerator, keeps_other_samples=True) == len(jobs)
+    if not is_complete:
+        context.base_signatures.pop(store.paths.folder, None)
+    with nullcontext() if is_complete else policy.reference():
+        return run_jobs(context.quiet, policy, jobs, store, 0, guidance_scale=guidance_scale)
+
+
+def load_base_signatures(
+    context: Context, policy: Policy, jobs: Sequence[Sample], store: SampleStore, guidance_scale: float
+) -> list[Signature]:
+    """Return the signatures of `load_base_samples`, whose images are read only once."""
+    samples = load_base_samples(context, policy, jobs, store, guidance_scale)
+    if store.paths.folder not in context.base_signatures:
+        context.base_signatures[store.paths.folder] = read_signatures(samples, context.accelerator)
+    return context.base_signatures[store.paths.folder]

@@ -1,0 +1,125 @@
+"""The evaluations of a run between its rounds, and of its base model. All processes must call these functions."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from raftdiff.core.layout import RunPaths
+from raftdiff.core.types import Evaluation, PairedEvaluation, RoundReport
+from raftdiff.functional.intervals import paired_interval
+from raftdiff.functional.seeds import take_evenly
+from raftdiff.loop import early_stopping
+from raftdiff.loop.context import Context
+from raftdiff.loop.folder.checkpointing import restore_learner
+from raftdiff.loop.folder.publishing import display_round, republish_round, save_round_lora
+from raftdiff.loop.generation import make_jobs_without_trigger, run_jobs
+from raftdiff.loop.run import Run, Session
+from raftdiff.runtime.cost_tracker import count_training_passes
+from raftdiff.storage.samples import SampleStore
+from raftdiff.verdict.diversity import signature_distance
+from raftdiff.verdict.evaluation import CHANGE_WITHOUT_TRIGGER
+
+from .distances import read_signatures
+from .evaluate import evaluate, load_base_signatures
+from .held_out_pairs import add_pair_accuracy
+from .references import record_nearest_examples, set_baselines
+
+
+def evaluate_base(session: Session) -> tuple[Evaluation, ...]:
+    """Evaluate the base model at each guidance scale."""
+    set_baselines(session.run, session.context, session.folder)
+    with session.run.policy.reference():
+        return _evaluate_round(session, 0)
+
+
+def evaluate_if_due(session: Session, report: RoundReport, earlier: Sequence[RoundReport]) -> RoundReport:
+    """Add an evaluation to the report of the round just trained, if one is due or the round's scores suggest harm."""
+    config = session.config
+    reports = [*earlier, report]
+    is_last = report.round == config.rounds or count_training_passes(reports) >= (config.budget or math.inf)
+    is_due = report.round % config.evaluation.every == 0
+    if is_due or is_last or early_stopping.have_scores_fallen(session, reports):
+        return _add_evaluations(session, report, earlier[0])
+    return report
+
+
+def evaluate_last_round(session: Session, reports: Sequence[RoundReport]) -> RoundReport:
+    """Evaluate the last round, which was published without an evaluation, and publish it again."""
+    last = reports[-1]
+    restore_learner(session, session.checkpoints.load(last.round))  # the policy may be some steps into the next round
+    report = _add_evaluations(session, last, reports[0])
+    save_round_lora(session, last.round)
+    republish_round(session, report, reports[:-1])
+    display_round(session.run, report, reports[:-1])
+    return report
+
+
+def _add_evaluations(session: Session, report: RoundReport, base: RoundReport) -> RoundReport:
+    with session.learner.use_ema():
+        evaluations = _evaluate_round(session, report.round, base.evaluations)
+    return replace(report, evaluations=evaluations, costs=(*report.costs, *session.collect_costs()))
+
+
+def _evaluate_round(session: Session, round: int, base: Sequence[Evaluation] = ()) -> tuple[Evaluation, ...]:
+    pair = evaluate_interim(session.run, session.context, session.folder, round, base)
+    record_nearest_examples(session, round)
+    return add_side_metrics(session.run, session.context, session.folder, round, pair.aligned)
+
+
+def evaluate_interim(
+    run: Run, context: Context, folder: Path, round: int, base: Sequence[Evaluation] = ()
+) -> PairedEvaluation:
+    """Evaluate the policy on the prompts and seeds that all rounds share."""
+    prompts = take_evenly(run.held_out, run.config.evaluation.num_interim_prompts)
+    return evaluate_with_run(run, context, prompts=prompts, folder=folder, round=round, base=base)
+
+
+def evaluate_with_run(run: Run, context: Context, **arguments: Any) -> PairedEvaluation:
+    """Call `evaluate` with a run's policy, and by default also its rewards, prompts and settings."""
+    with_defaults = partial(
+        evaluate,
+        run.policy,
+        rewards=run.rewards,
+        prompts=run.held_out,
+        config=run.config,
+        held_out_rewards=run.held_out_rewards,
+        is_offline=run.algorithm.trains_on == "data",
+        context=context,
+    )
+    return with_defaults(**arguments).pair
+
+
+def add_side_metrics(
+    run: Run, context: Context, folder: Path, round: int, evaluations: Sequence[Evaluation]
+) -> tuple[Evaluation, ...]:
+    """Add what the held-out samples do not measure to the first evaluation: pairs, and prompts without triggers."""
+    first, *others = evaluations
+    if run.held_out_data and run.algorithm.pairs:
+        first = add_pair_accuracy(run, context, round, first)
+    return _add_change_without_trigger(run, context, folder, round, first), *others
+
+
+def _add_change_without_trigger(
+    run: Run, context: Context, folder: Path, round: int, evaluation: Evaluation
+) -> Evaluation:
+    """Add the distance from the base model's images for held-out prompts without their triggers."""
+    jobs = make_jobs_without_trigger(run.config, run.held_out)
+    if not jobs:
+        return evaluation
+    store = SampleStore(RunPaths(folder).without_trigger)
+    scale = evaluation.guidance_scale
+    with context.stage(round, "evaluate", len(jobs)):
+        samples = run_jobs(context, run.policy, jobs, store, round, guidance_scale=scale)
+        base_signatures = load_base_signatures(context, run.policy, jobs, store, scale)
+        signatures = read_signatures(samples, run.accelerator) if round else base_signatures
+    distance_N = np.array(list(map(signature_distance, signatures, base_signatures)))
+    change = {CHANGE_WITHOUT_TRIGGER: paired_interval(distance_N, clusters=[job.prompt.id for job in jobs])}
+    gains = {**evaluation.gains, **change} if round else evaluation.gains
+    return replace(evaluation, metrics={**evaluation.metrics, **change}, gains=gains)

@@ -1,0 +1,266 @@
+"""List the samples to generate, and generate them into a store, in batches and on all processes.
+
+The batches are split across processes, and each is written to the store as one shard. Processes exchange only lists of
+samples, not their images. Batches that an interrupted run has written are not generated again. The content of a batch
+does not depend on the number of processes, so neither do the samples.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+
+import torch
+from accelerate import Accelerator
+
+from raftdiff.config.schema import ImageSize, RunConfig
+from raftdiff.core.policy import Sampler
+from raftdiff.core.references import MAX_SAMPLES_WITHOUT_TRIGGER, NUM_BASELINE_SAMPLES
+from raftdiff.core.reward import WeightedReward
+from raftdiff.core.types import Prompt, Sample
+from raftdiff.data.triggers import remove_triggers
+from raftdiff.functional.seeds import choose_image_sizes, choose_round_prompts, derive_sample_seed, take_evenly
+from raftdiff.runtime.batches import group_indices
+from raftdiff.runtime.distributed import all_gather, parallel_map, rank_slice
+from raftdiff.runtime.interrupts import StopRequest
+from raftdiff.runtime.memory import release_memory
+from raftdiff.runtime.sharding import count_padding_passes
+from raftdiff.storage.samples import SampleStore
+
+from .context import Context
+from .remote_scoring import score_in_background
+
+HELD_OUT_ROUND = 2**30  # the round number in the seeds of evaluations; no run reaches it
+BASELINE_SEED_OFFSET = 2**32
+
+GenerateFn = Callable[[Sequence[Prompt], Sequence[int]], list[Sample]]
+
+
+def make_held_out_jobs(config: RunConfig, prompts: Sequence[Prompt]) -> list[Sample]:
+    """List the samples to generate in the evaluations between rounds. They are the same for every model."""
+    prompts = take_evenly(prompts, config.evaluation.num_interim_prompts)
+    num_seeds = config.evaluation.seeds_per_prompt
+    return make_evaluation_jobs(prompts, num_seeds, seed=config.seed, sizes=config.sampling.sizes)
+
+
+def make_evaluation_jobs(
+    prompts: Sequence[Prompt], seeds_per_prompt: int, *, seed: int, sizes: Sequence[ImageSize]
+) -> list[Sample]:
+    """List the samples to generate in any evaluation. Those of more seeds include those of fewer."""
+    return _make_jobs(prompts, seeds_per_prompt, run_seed=seed, round=HELD_OUT_ROUND, sizes=sizes)
+
+
+def make_jobs_without_trigger(config: RunConfig, prompts: Sequence[Prompt]) -> list[Sample]:
+    """List one sample for each of the first held-out prompts, with its trigger removed. Empty without triggers."""
+    if not config.triggers:
+        return []
+    jobs = []
+    first_prompts = prompts[:MAX_SAMPLES_WITHOUT_TRIGGER]
+    for job in make_evaluation_jobs(first_prompts, 1, seed=config.seed, sizes=config.sampling.sizes):
+        if text := remove_triggers(job.prompt.text, config.triggers):
+            jobs.append(replace(job, prompt=replace(job.prompt, text=text)))
+    return jobs
+
+
+def make_round_jobs(config: RunConfig, prompts: Sequence[Prompt], round: int) -> list[Sample]:
+    """List the samples to generate in a round.
+
+    Returns:
+        The jobs, ordered by prompt: samples with an id, a prompt and a distinct seed, but no output yet. The jobs of a
+        prompt have one size. With `sampling.sizes`, it is the shape of their image, which is on the meta device.
+    """
+    settings = config.sampling
+    return _make_jobs(prompts, settings.samples_per_prompt, run_seed=config.seed, round=round, sizes=settings.sizes)
+
+
+def make_baseline_jobs(config: RunConfig, prompts: Sequence[Prompt]) -> list[Sample]:
+    """List the samples to generate for `ReferenceReward.set_baseline`.
+
+    Returns:
+        `NUM_BASELINE_SAMPLES` jobs. Their seeds are used nowhere else, because a sample that is part of the baseline
+        would score lower, and any change to it would look like a gain.
+    """
+    chosen = choose_round_prompts(prompts, round=0, per_round=NUM_BASELINE_SAMPLES, seed=config.seed)
+    samples_per_prompt = math.ceil(NUM_BASELINE_SAMPLES / len(chosen))
+    run_seed = config.seed + BASELINE_SEED_OFFSET
+    jobs = _make_jobs(chosen, samples_per_prompt, run_seed=run_seed, round=0, sizes=config.sampling.sizes)
+    return jobs[:NUM_BASELINE_SAMPLES]
+
+
+def _make_jobs(
+    prompts: Sequence[Prompt], samples_per_prompt: int, *, run_seed: int, round: int, sizes: Sequence[ImageSize]
+) -> list[Sample]:
+    prompt_sizes = choose_image_sizes(sizes, len(prompts), run_seed=run_seed, round=round)
+    jobs = []
+    for prompt, size in zip(prompts, prompt_sizes, strict=True):
+        for index in range(samples_per_prompt):
+            job = Sample(
+                id=f"{round:04d}-{prompt.id}-{index:03d}",
+                prompt=prompt,
+                seed=derive_sample_seed(run_seed, round, prompt.id, index),
+                image=torch.empty(3, *size, dtype=torch.uint8, device="meta") if size else None,
+            )
+            jobs.append(job)
+    return jobs
+
+
+def count_stored(
+    jobs: Sequence[Sample],
+    store: SampleStore,
+    round: int,
+    accelerator: Accelerator,
+    *,
+    keeps_other_samples: bool = False,
+) -> int:
+    """Count the jobs that `generate_missing` would find in the store. All processes must call this."""
+    stored = _index_by_id(_find_stored_shards(None if keeps_other_samples else jobs, store, round, accelerator))
+    return sum(job.id in stored for job in jobs)
+
+
+def find_stored_ids(jobs: Sequence[Sample], store: SampleStore, round: int, accelerator: Accelerator) -> set[str]:
+    """Return the ids of the jobs that `count_stored` counts."""
+    return set(_index_by_id(_find_stored_shards(jobs, store, round, accelerator)))
+
+
+def _find_stored_shards(
+    jobs: Sequence[Sample] | None, store: SampleStore, round: int, accelerator: Accelerator
+) -> dict[int, list[Sample]]:
+    """List the samples of each intact shard by shard number. With `jobs`, only shards that hold no others."""
+    job_ids = {job.id for job in jobs or ()}
+    listed = parallel_map(accelerator, store.shards(round), lambda shard: store.list_shard(round, shard) or [])
+    shards = {}
+    for shard, samples in listed.items():
+        if samples and (jobs is None or all(sample.id in job_ids for sample in samples)):
+            shards[shard] = samples
+    return shards
+
+
+def _index_by_id(shards: dict[int, list[Sample]]) -> dict[str, Sample]:
+    return {sample.id: sample for sample in itertools.chain.from_iterable(shards.values())}
+
+
+def sample_rollouts(
+    sampler: Sampler, config: RunConfig, noise_level: float | None, prompts: Sequence[Prompt], seeds: Sequence[int]
+) -> list[Sample]:
+    """Generate a batch to train on. Images take `sampling.rollout_steps`, as trajectories do by themselves."""
+    settings = config.sampling
+    if noise_level is None and settings.num_rollout_steps != settings.num_inference_steps:
+        return sampler.sample_in_steps(prompts, seeds, settings.num_rollout_steps)
+    return sampler.sample(prompts, seeds, noise_level=noise_level)
+
+
+def run_jobs(
+    context: Context,
+    policy: Sampler,
+    jobs: Sequence[Sample],
+    store: SampleStore,
+    round: int,
+    *,
+    guidance_scale: float | None = None,
+    rewards: Sequence[WeightedReward] = (),
+) -> list[Sample]:
+    """Call `generate_missing` with the policy's ordinary sampling, as evaluations do."""
+    generate = partial(policy.sample, guidance_scale=guidance_scale)
+    return generate_missing(context, policy, generate, jobs, store, round, rewards=rewards, keeps_other_samples=True)
+
+
+def generate_missing(
+    context: Context,
+    sampler: Sampler,
+    generate: GenerateFn,
+    jobs: Sequence[Sample],
+    store: SampleStore,
+    round: int,
+    *,
+    rewards: Sequence[WeightedReward] = (),
+    keeps_other_samples: bool = False,
+) -> list[Sample]:
+    """Generate and store the samples of the jobs that are not in the store yet. All processes must call this.
+
+    Args:
+        context: its stop request is checked before each batch.
+        sampler: the model that `generate` samples from.
+        generate: returns a sample for each prompt and seed of a batch, which has one image size.
+        jobs: the samples to generate.
+        store: the store to read from and write to.
+        round: the round to store them under.
+        rewards: the remote ones among them score each batch while the next ones are generated.
+        keeps_other_samples: whether shards with samples of other jobs stay, such as those of an evaluation with more
+            seeds. Otherwise they count as missing, and may be replaced.
+
+    Returns:
+        The stored sample of each job, in the order of `jobs`.
+
+    Raises:
+        Interrupted: the process was asked to stop. Finished batches stay in the store.
+    """
+    batch_size = context.config.sampling.batch_size
+    accelerator = context.accelerator
+    stop = context.stop
+    stored_shards = _find_stored_shards(None if keeps_other_samples else jobs, store, round, accelerator)
+    samples_by_id = _index_by_id(stored_shards)
+    missing = [job for job in jobs if job.id not in samples_by_id]
+    context.display.advance(len(jobs) - len(missing))
+
+    free_shards = (shard for shard in itertools.count() if shard not in stored_shards)
+    batches = dict(zip(free_shards, split_jobs(sampler, missing, batch_size), strict=False))
+    local_shards = rank_slice(accelerator, list(batches))
+    _encode_prompts(sampler, [batches[shard] for shard in local_shards], batch_size, stop)
+
+    written_shards: dict[int, list[Sample]] = {}
+
+    def finish_write(shard: int, generated: Sequence[Sample], future: Future[list[Sample]]) -> None:
+        written_shards[shard] = future.result()
+        context.display.advance(len(generated))
+        pairs = zip(written_shards[shard], generated, strict=True)
+        score_remotely([replace(stored, image=sample.image) for stored, sample in pairs])  # which saves decoding them
+
+    # A batch is written while the next one is generated.
+    with (
+        score_in_background(rewards, store, round, batch_size, stop) as score_remotely,
+        ThreadPoolExecutor(1) as executor,
+    ):
+        pending_write: tuple[int, list[Sample], Future[list[Sample]]] | None = None
+        for shard in local_shards:
+            stop.check()
+            samples = generate_batch(sampler, generate, batches[shard])
+            if pending_write is not None:
+                finish_write(*pending_write)
+                pending_write = None
+                release_memory()  # only between batches: training reuses what the last one frees
+            pending_write = (shard, samples, executor.submit(store.write_samples, round, shard, samples))
+            del samples
+        if pending_write is not None:
+            finish_write(*pending_write)
+        for _ in range(count_padding_passes(len(batches), accelerator)):  # sharded weights need all in every pass
+            generate_batch(sampler, generate, next(iter(batches.values())))
+
+    samples_by_id.update(_index_by_id(all_gather(written_shards)))
+    return [samples_by_id[job.id] for job in jobs]
+
+
+def generate_batch(sampler: Sampler, generate: GenerateFn, jobs: Sequence[Sample]) -> list[Sample]:
+    """Generate the samples of jobs that have one image size."""
+    with sampler.use_size(jobs[0].size):
+        samples = generate([job.prompt for job in jobs], [job.seed for job in jobs])
+    return [replace(sample, id=job.id) for sample, job in zip(samples, jobs, strict=True)]
+
+
+def split_jobs(sampler: Sampler, jobs: Sequence[Sample], batch_size: int) -> list[list[Sample]]:
+    """Split jobs into batches of one image size."""
+    # Longest prompts first, so that the batch size that fits into memory is known from the start.
+    jobs = sorted(jobs, key=lambda job: -sampler.length(job.prompt))
+    return [[jobs[index] for index in indices] for indices in group_indices([job.size for job in jobs], batch_size)]
+
+
+def _encode_prompts(sampler: Sampler, batches: Sequence[Sequence[Sample]], batch_size: int, stop: StopRequest) -> None:
+    """Encode each distinct prompt of the batches, `batch_size` prompts at a time."""
+    prompts_by_id = {job.prompt.id: job.prompt for job in itertools.chain.from_iterable(batches)}
+    prompts = list(prompts_by_id.values())
+    for start in range(0, len(prompts), batch_size):
+        stop.check()
+        sampler.encode(prompts[start : start + batch_size])

@@ -1,0 +1,278 @@
+"""The learning part of a round: select, step, rescale, average (docs/recipe.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from pathlib import Path
+
+import torch
+from accelerate import Accelerator
+from safetensors.torch import load_file
+
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.algorithm import Algorithm
+from raftdiff.core.errors import ConfigError
+from raftdiff.core.policy import ImagePolicy, Policy, TextPolicy
+from raftdiff.core.types import Example, Group, Phase, Sample
+from raftdiff.runtime.batches import AdaptiveBatcher
+from raftdiff.runtime.distributed import all_reduce_mean
+from raftdiff.storage.files import publish_safetensors, write_safetensors
+
+from .agreement import choose_pairs, measure_agreement
+from .drift import DriftProbe, choose_probe_samples, make_probe, make_probe_batcher
+from .round_size import RoundSize, compute_round_size, get_min_steps
+from .step_size import StepSize, TrainingRound, compute_update_scale, rescales_rounds
+from .trainer import ImageRewardFn, Trainer, make_generator, read_counters
+
+
+class Learner:
+    """Updates a policy from scored samples, round by round, as `raftdiff.align` does. It needs no run folder.
+
+    With the default recipe for images, a round does this:
+
+    1. The algorithm selects pairs of a better and a worse sample.
+    2. The *agreement* of the new pairs with the last round's change scales the step.
+    3. Optimizer steps minimize the algorithm's loss, and update an average of the weights.
+    4. The *drift* measures how far the round has moved the model. It corrects the learning rate, and the round's change
+       of the weights is rescaled to meet its target.
+
+    Sample, evaluate and export inside `use_ema`. `examples/minimal_raft.py` is a complete loop.
+
+    Args:
+        policy: the model to train.
+        algorithm: selects the examples, and provides the loss.
+        config: the settings with the recipe filled in, as in `raftdiff.build(...).config`. This reads `training`,
+            `seed`, `rounds` and `sampling.batch_size`.
+        base_samples: samples of the base model, such as those of `sample_held_out`. The drift is measured on a few of
+            them. They are read in the first round, and not at all if `training.learning_rate` is a number.
+        accelerator: connects the processes. All of them must make the same calls.
+        batcher: splits the passes that measure the policy, if other stages share its batch size.
+
+    Attributes:
+        round: the number of the last round that has ended, or 0.
+        trainer: the optimizer, and the copies of the trained weights.
+
+    Raises:
+        ConfigError: the settings follow the drift or the agreement, which cannot be measured for this policy.
+    """
+
+    def __init__(
+        self,
+        policy: Policy,
+        algorithm: Algorithm,
+        config: RunConfig,
+        base_samples: Iterable[Sample] = (),
+        *,
+        accelerator: Accelerator | None = None,
+        batcher: AdaptiveBatcher | None = None,
+    ):
+        training = config.training
+        if training.follows_drift and not isinstance(policy, ImagePolicy | TextPolicy):
+            raise ConfigError(
+                f"training.learning_rate: auto needs an ImagePolicy or a TextPolicy, and {type(policy).__name__} is "
+                "neither; set a number"
+            )
+        if training.follows_agreement and not isinstance(policy, ImagePolicy):
+            raise ConfigError(
+                f"training.schedule: agreement needs an ImagePolicy, which {type(policy).__name__} is not; set another"
+            )
+        self.policy = policy
+        self.algorithm = algorithm
+        self.round = 0
+        self._config = training
+        self._seed = config.seed
+        self._accelerator = accelerator or Accelerator()
+        self._batcher = batcher or make_probe_batcher(config, self._accelerator)
+        self.trainer = Trainer(policy, algorithm, training, seed=config.seed, accelerator=self._accelerator)
+        self._step_size = StepSize(training, policy.modality, config.rounds)
+        self._base_samples = base_samples
+        self._probe_samples: list[Sample] = []
+        self._probe: DriftProbe | None = None  # between rounds, if its last measurement is of the current weights
+
+    def update(self, groups: Sequence[Group], phase: Phase | None = None) -> dict[str, float]:
+        """Select examples from scored samples, and train on them for the next round.
+
+        Args:
+            groups: the scored samples of the policy, one group for each prompt. See `score_groups`.
+            phase: the round's position in the schedule of the algorithm, such as an Improve step of ReST. By default,
+                the samples are new.
+
+        Returns:
+            The metrics of the round. See `train`.
+
+        Raises:
+            ConfigError: the algorithm does not select from scored samples. See `train` for other errors.
+        """
+        if not self.algorithm.samples:
+            raise ConfigError(
+                f"{type(self.algorithm).__name__} selects no scored samples: pass its examples to `train`"
+            )
+        round = self.round + 1
+        phase = phase or Phase(sampled_round=round)
+        examples = self.algorithm.select(groups, round=round, seed=self._seed, phase=phase)
+        return self.train(examples, round=round, phase=phase, groups=groups)
+
+    def train(
+        self,
+        examples: Sequence[Example],
+        *,
+        round: int,
+        phase: Phase | None = None,
+        groups: Sequence[Group] = (),
+        reward: ImageRewardFn | None = None,
+        first_step: int = 0,
+        after_step: Callable[[int, Mapping[str, float]], None] = lambda step, metrics: None,
+        should_end: Callable[[int], bool] = lambda step: False,
+    ) -> dict[str, float]:
+        """Train for one round on examples that are already selected, for example with your own data mixed in.
+
+        Args:
+            examples: the examples to train on.
+            round: the round number, from 1.
+            phase: see `update`.
+            groups: the scored samples that the examples were selected from, for the agreement.
+            reward: passed to the loss as `Batch.reward`.
+            first_step: the optimizer step to resume from, after `load_state`.
+            after_step: called with the number of steps taken and the metrics of the last one.
+            should_end: called with the number of steps taken, except after the last. True ends the round there.
+
+        Returns:
+            The mean of each metric over the whole round, including the steps before `first_step`, and the counts
+            `steps` and `skipped_steps`. A step is skipped if its loss or gradient is not finite. If the round has
+            steps, also its `step_scale`, and its `agreement` and `drift` if they were measured.
+
+        Raises:
+            TrainingError: three steps in a row were skipped.
+            ConfigError: the device ran out of memory at micro-batch size 1, or the drift needs `base_samples`.
+        """
+        trainer = self.trainer
+        phase = phase or Phase(sampled_round=round)
+        size = self.compute_round_size(len(examples))
+        num_steps = size.num_steps
+        current = TrainingRound(number=round, num_examples=len(examples), num_steps=num_steps, lr_scale=phase.lr_scale)
+        get_batch = trainer.prepare_round(examples, round, size, first_step=first_step)
+        if first_step == 0:
+            self._step_size.start_round()
+            if num_steps and not phase.improve:  # pairs that were trained on would always agree
+                self._follow_agreement(round, groups)
+        if self._keeps_old_weights and (first_step == 0 or trainer.old is None):
+            trainer.keep_old_weights()
+        probe = self._start_probe() if num_steps and self._config.follows_drift else None
+
+        for step in range(first_step, num_steps):
+            rates = self._step_size.get_learning_rates(current, step, trainer.steps_done)
+            metrics = trainer.step(get_batch(step), rates, round=round, step=step, reward=reward)
+            if probe is not None:
+                metrics["drift"] = self._follow_drift(current, step + 1, probe)
+            after_step(step + 1, metrics)
+            if step + 1 == num_steps:
+                self._probe = probe
+            elif should_end(step + 1):
+                break
+
+        self.round = round
+        metrics = trainer.end_round(keep_as_previous=self._config.follows_agreement and num_steps > 0)
+        return metrics | (self._step_size.summarize(current) if num_steps else {})
+
+    def compute_round_size(self, num_examples: int) -> RoundSize:
+        """Divide this many examples into the optimizer steps of a round."""
+        return compute_round_size(self._config, num_examples, get_min_steps(self.algorithm, self.policy.modality))
+
+    def use_ema(self) -> AbstractContextManager[None]:
+        """Return a context manager in which the policy has the average of its weights, if the recipe keeps one."""
+        return self.trainer.use_ema()
+
+    # -- the step size --------------------------------------------------------------------------------------------
+
+    @property
+    def _keeps_old_weights(self) -> bool:
+        measures_change = self._config.follows_drift or self._config.follows_agreement
+        return self.algorithm.baseline or self.algorithm.needs_log_ratio or measures_change
+
+    def _follow_agreement(self, round: int, groups: Sequence[Group]) -> None:
+        """Scale the step by how much the new samples ask for the change since the last agreement."""
+        if self.trainer.previous is None:
+            return
+        assert isinstance(self.policy, ImagePolicy)
+        generator = make_generator(self._seed, round, 0, "agreement")
+        use_previous_policy = self.trainer.use_previous_policy
+        agreement = measure_agreement(self.policy, choose_pairs(groups), self._batcher, use_previous_policy, generator)
+        # Averaged, like the drift, so that all processes have the same rate despite rounding.
+        self._step_size.record_agreement(all_reduce_mean(self._accelerator, agreement))
+        self.trainer.previous = None
+
+    def _start_probe(self) -> DriftProbe:
+        """Return a probe that compares with the start of the round, which is that of the last round if possible."""
+        probe = self._probe
+        self._probe = None
+        if probe is not None:
+            probe.restart()
+            return probe
+        self._probe_samples = self._probe_samples or choose_probe_samples(self._base_samples, self.policy.modality)
+        with self.trainer.use_old_policy():
+            return make_probe(self.policy, self._probe_samples, self._batcher, self._config.timesteps)
+
+    def _follow_drift(self, round: TrainingRound, step: int, probe: DriftProbe) -> float:
+        """Correct the rate after a step. After the last, scale the round to its target if the loss allows."""
+        controller = self._step_size.controller
+        assert controller is not None
+
+        def measure_drift() -> float:
+            return all_reduce_mean(self._accelerator, probe.measure())
+
+        self._step_size.record_step(round, step, self.trainer.optimizer.param_groups[0]["lr"], measure_drift)
+        if step == round.num_steps and rescales_rounds(self.algorithm):
+            target = self._step_size.get_target_drift(round, self.trainer.steps_done)
+            self.trainer.rescale_round(compute_update_scale(controller.drift, target), round.num_steps)
+            controller.drift = measure_drift()
+        return controller.drift
+
+    # -- state ----------------------------------------------------------------------------------------------------
+
+    def state(self) -> dict[str, dict[str, torch.Tensor]]:
+        """Copy everything that training continues from to the CPU.
+
+        Returns:
+            The tensors by name of `adapter`, `optimizer`, `counters`, `ema` if it is enabled, and if they are kept,
+            `old` within a round or `previous` after it. If they are sharded, all processes must call this, and only the
+            main process gets them.
+        """
+        state = self.trainer.state()
+        state["counters"]["round"] = torch.tensor(self.round)
+        for name, value in self._step_size.state().items():
+            state["counters"][f"step_size.{name}"] = torch.tensor(value, dtype=torch.float64)
+        return state
+
+    def load_state(self, state: Mapping[str, Mapping[str, torch.Tensor]]) -> None:
+        """Restore the policy's adapter and the rest of the training state.
+
+        Args:
+            state: what `state` returned.
+
+        Raises:
+            WeightsError: the adapter does not fit the policy, or EMA is enabled and the state has no EMA weights.
+        """
+        self.trainer.load_state(state)
+        self.round = int(state["counters"]["round"])
+        self._step_size.load_state(read_counters(state["counters"], "step_size."))
+        self._probe = None
+
+    def save(self, path: str | Path) -> None:
+        """Write `state` to a safetensors file, atomically. All processes must call this.
+
+        Raises:
+            StorageError: the file cannot be written.
+        """
+        tensors = {f"{part}/{name}": value for part, values in self.state().items() for name, value in values.items()}
+        if self._accelerator.is_main_process:
+            with publish_safetensors(Path(path)) as staged:
+                write_safetensors(staged, tensors, {"format": "pt"})
+
+    def load(self, path: str | Path) -> None:
+        """Continue from a file of `save`, with the results of an uninterrupted loop. See `load_state` for errors."""
+        state: dict[str, dict[str, torch.Tensor]] = {"optimizer": {}}  # which is empty before the first step
+        for key, tensor in load_file(path, backend="pread").items():  # Windows cannot replace a file that is mapped
+            part, _, name = key.partition("/")
+            state.setdefault(part, {})[name] = tensor
+        self.load_state(state)

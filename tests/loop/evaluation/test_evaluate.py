@@ -1,0 +1,44 @@
+"""The public `evaluate`, without a run."""
+
+from __future__ import annotations
+
+import pytest
+
+import raftdiff
+from raftdiff.reward_models.function import FunctionReward
+from support.tiny_runs import ThreeWeights, redness
+
+PROMPTS = [f"prompt {index}" for index in range(12)]
+
+
+def make_policy(red: float) -> ThreeWeights:
+    policy = ThreeWeights()
+    policy.color.data[0] += red
+    return policy
+
+
+@pytest.mark.parametrize(("red", "kind"), [(0.0, "unchanged"), (0.5, "healthy"), (-0.5, "unimproved")])
+def test_verdict_needs_only_a_policy_a_function_and_prompts(red, kind, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert raftdiff.evaluate(make_policy(red), [redness], PROMPTS, seeds_per_prompt=2).verdict.kind == kind
+    assert not list(tmp_path.iterdir())
+
+
+def test_weight_of_a_reward_decides_the_verdict():
+    cost = raftdiff.WeightedReward(reward=FunctionReward(redness), weight=-1.0)
+    assert raftdiff.evaluate(make_policy(-0.5), [cost], PROMPTS, seeds_per_prompt=2).verdict.kind == "healthy"
+
+
+def test_more_seeds_reuse_the_samples_in_the_folder(tmp_path):
+    policy = make_policy(0.5)
+    for num_seeds in (3, 2, 4):
+        result = raftdiff.evaluate(policy, [redness], PROMPTS, seeds_per_prompt=num_seeds, folder=tmp_path)
+        assert len(result.aligned[0].per_sample["redness"]) == num_seeds * len(PROMPTS)
+    assert policy.passes == 2 * 4 * len(PROMPTS)
+    with pytest.raises(raftdiff.ConfigError, match="another seed"):
+        raftdiff.evaluate(policy, [redness], PROMPTS, seed=1, folder=tmp_path)
+
+
+def test_rewards_of_one_name_are_rejected():
+    with pytest.raises(raftdiff.ConfigError, match="own name"):
+        raftdiff.evaluate(make_policy(0.5), [redness], PROMPTS, held_out_rewards=[redness])

@@ -1,0 +1,53 @@
+"""The public learner, in a loop without a run folder."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+
+import raftdiff
+from support.tiny_runs import make_pipeline_run, make_tiny_config
+
+pytestmark = pytest.mark.integration
+
+DEFAULT_RECIPE = {
+    "algorithm": {"options": {"baseline": True}},
+    "training": {"learning_rate": "auto", "steps": None},
+    "rounds": 3,
+}
+
+
+def start(output: Path, **settings) -> tuple[raftdiff.Run, raftdiff.Learner]:
+    run = make_pipeline_run(make_tiny_config(output, **DEFAULT_RECIPE | settings))
+    base_samples = raftdiff.sample_held_out(run.policy, run.held_out, run.config)
+    return run, raftdiff.Learner(run.policy, run.algorithm, run.config, base_samples)
+
+
+def take_round(run: raftdiff.Run, learner: raftdiff.Learner) -> dict[str, float]:
+    with learner.use_ema():
+        samples = raftdiff.sample_candidates(run.policy, run.prompts, run.config, learner.round + 1)
+    return learner.update(raftdiff.score_groups(samples, run.rewards, run.config))
+
+
+@pytest.mark.parametrize("num_saved_rounds", [0, 1])
+def test_saved_learner_continues_with_the_same_weights(tmp_path, num_saved_rounds):
+    run, learner = start(tmp_path)
+    for _ in range(num_saved_rounds):
+        take_round(run, learner)
+    learner.save(tmp_path / "learner.safetensors")
+    expected = [take_round(run, learner) for _ in range(2)]
+    assert {"agreement", "drift", "step_scale"} <= expected[-1].keys()
+
+    other_run, loaded = start(tmp_path)
+    loaded.load(tmp_path / "learner.safetensors")
+    assert [take_round(other_run, loaded) for _ in range(2)] == expected
+    torch.testing.assert_close(loaded.state(), learner.state(), rtol=0, atol=0)
+    assert not run.config.folder.exists()
+
+
+def test_drift_needs_samples_of_the_base_model(tmp_path):
+    run, _ = start(tmp_path)
+    with pytest.raises(raftdiff.ConfigError, match="base_samples"):
+        take_round(run, raftdiff.Learner(run.policy, run.algorithm, run.config))

@@ -15,7 +15,7 @@ import torch
 from diffusers import DiffusionPipeline
 
 from raftdiff.config.schema import Dtype
-from raftdiff.core.errors import truncate
+from raftdiff.core.errors import ExportMismatchError, truncate
 from raftdiff.core.policy import LoraFormat, Policy, Sampler
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.runtime.batches import is_out_of_memory
@@ -189,8 +189,10 @@ class PipelinePolicy(Policy):
         *,
         format: LoraFormat = "diffusers",
         dtype: Dtype = "fp32",
-    ) -> str | None:
+    ) -> None:
         """Save the adapter, reload it, and check that it reproduces the trained model.
+
+        If there is not enough memory for the check, it is skipped with a warning.
 
         Args:
             path: a folder, which the code of `load_snippet` loads; a file for the format `kohya`.
@@ -198,12 +200,9 @@ class PipelinePolicy(Policy):
             format: the file format. `diffusers` means peft's format for pipelines that have no other.
             dtype: the dtype of a LoRA in the file.
 
-        Returns:
-            The reason why the file does not reproduce the trained model, or None if it does. Also None, with a
-            warning, if there is not enough memory to check that.
-
         Raises:
             ConfigError: the format does not exist for this model.
+            ExportMismatchError: the file does not reproduce the trained model. It is kept.
         """
         path = Path(path)
         missing_layers = self.adapter.save(path, metadata or {}, format=format, dtype=DTYPES[dtype])
@@ -213,9 +212,8 @@ class PipelinePolicy(Policy):
                 self._warn_missing_layers(path, missing_layers)
         except Exception as error:  # diffusers, peft and safetensors each raise their own types
             if not is_out_of_memory(error):
-                return truncate(str(error)) or type(error).__name__
+                raise ExportMismatchError(truncate(str(error)) or type(error).__name__) from error
             logger.warning("out of memory while verifying the exported adapter; it is saved, but not verified")
-        return None
 
     def save(self, path: Path, metadata: Mapping[str, str]) -> None:
         """Save the adapter without loading it again. See `Policy.save`."""

@@ -110,6 +110,18 @@ class WeightsError(RaftdiffError, ValueError):
     """Weights are missing, incomplete, or made for another model."""
 
 
+class ExportMismatchError(WeightsError):
+    """An adapter was saved, but does not reproduce the trained model when it is loaded. The file is kept."""
+
+    def __init__(self, difference: str):
+        super().__init__(difference)
+        self.difference = difference
+        """How the loaded adapter differs, or why it does not load."""
+
+    def __str__(self) -> str:
+        return f"the exported adapter is saved, but does not reproduce the trained model: {super().__str__()}"
+
+
 class MissingExtraError(RaftdiffError, ImportError):
     """An optional package is missing. The message has the command that installs it."""
 

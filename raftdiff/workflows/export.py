@@ -7,7 +7,8 @@ import gc
 import json
 import logging
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
@@ -21,7 +22,7 @@ from raftdiff.assembly.triggers import TRIGGERS_FILE, combine_triggers, read_bas
 from raftdiff.config.loading import validate_settings
 from raftdiff.config.paths import expand_path
 from raftdiff.config.schema import BaseConfig, Dtype, ModelConfig, RunConfig
-from raftdiff.core.errors import ConfigError, StorageError, WeightsError
+from raftdiff.core.errors import ConfigError, ExportMismatchError, StorageError, WeightsError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.policy import LoraFormat
 from raftdiff.data.lora_headers import TAG_FREQUENCY
@@ -117,12 +118,10 @@ def export_lora(
         suffix = _format_suffix(round, strength)
         if format == "kohya":
             target = expand_path(output or config.folder / f"{config.name}{suffix}-kohya.safetensors")
-            difference = _write_kohya_file(saved, strength, target, dtype)
+            _write_kohya_file(saved, strength, target, dtype)
         else:
             target = expand_path(output or config.folder / f"lora{suffix}-{dtype}")
-            difference = _write_lora_folder(saved, strength, target, dtype)
-    if difference:
-        logger.warning(format_mismatch_warning(target, difference))
+            _write_lora_folder(saved, strength, target, dtype)
     return target
 
 
@@ -185,8 +184,8 @@ def _build_header(config: RunConfig, lora: Path) -> dict[str, str]:
     return header
 
 
-def _write_kohya_file(saved: SavedRun, strength: float, target: Path, dtype: Dtype) -> str | None:
-    """Write a LoRA as one file, and return how the reloaded file differs, if it does."""
+def _write_kohya_file(saved: SavedRun, strength: float, target: Path, dtype: Dtype) -> None:
+    """Write a LoRA as one file."""
     if target.suffix != ".safetensors":
         raise ConfigError(f"output {target}: kohya is a single file; give a name that ends in .safetensors")
     config = saved.config
@@ -195,7 +194,8 @@ def _write_kohya_file(saved: SavedRun, strength: float, target: Path, dtype: Dty
     metadata = _build_header(config, lora) | _build_saved_modelspec(config, lora)
     with TemporaryDirectory() as scratch, wrap_os_errors(Path(scratch)):
         file = Path(scratch) / target.name
-        difference = policy.export(file, metadata, format="kohya", dtype=dtype)
+        with _warn_on_mismatch(target):
+            policy.export(file, metadata, format="kohya", dtype=dtype)
         sort_header(file)
         write_file(target, file.read_bytes())
     if config.adapter.method == "dora":
@@ -205,22 +205,30 @@ def _write_kohya_file(saved: SavedRun, strength: float, target: Path, dtype: Dty
             target,
             lora,
         )
-    return difference
 
 
-def _write_lora_folder(saved: SavedRun, strength: float, target: Path, dtype: Dtype) -> str | None:
-    """Write a LoRA with its model card, and return how the reloaded folder differs, if it does."""
+def _write_lora_folder(saved: SavedRun, strength: float, target: Path, dtype: Dtype) -> None:
+    """Write a LoRA with its model card."""
     lora = saved.find_lora()
     _check_output_folder(target)
     policy = _load_policy(saved, lora, strength)
     with publish_folder(target, meta=read_meta(lora)) as staging:
-        difference = policy.export(staging, _build_header(saved.config, lora), dtype=dtype)
+        with _warn_on_mismatch(target):
+            policy.export(staging, _build_header(saved.config, lora), dtype=dtype)
         for file in staging.glob("*.safetensors"):
             sort_header(file)
         for name in (MODEL_CARD_FILE, PREVIEW_FILE):
             if (lora / name).exists() and strength == 1:  # they show the results at full strength
                 shutil.copy(lora / name, staging)
-    return difference
+
+
+@contextmanager
+def _warn_on_mismatch(target: Path) -> Iterator[None]:
+    """Context manager that keeps an export which fails its verification, with a warning."""
+    try:
+        yield
+    except ExportMismatchError as error:
+        logger.warning(format_mismatch_warning(target, error.difference))
 
 
 def _load_policy(saved: SavedRun, lora: Path, strength: float) -> PipelinePolicy:

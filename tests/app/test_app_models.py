@@ -120,7 +120,7 @@ def test_loras_can_be_switched_in_other_model_families(tmp_path, family, call):
     )
     policy.load_adapter({name: torch.ones_like(tensor) for name, tensor in policy.adapter_state().items()})
     (tmp_path / "lora").mkdir()
-    assert policy.export(tmp_path / "lora") is None
+    policy.export(tmp_path / "lora")
     models = ModelManager(
         ModelConfig(path="tiny", call_kwargs=call), [LoraFile(name="one", path=tmp_path / "lora")], pipeline=family()
     )

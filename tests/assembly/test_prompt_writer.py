@@ -165,7 +165,7 @@ def test_writer_uses_lora_of_finished_run(tmp_path, prefixes, first_round_prompt
     policy = load_toy_policy()
     for parameter in policy.parameters():
         parameter.data += 0.02
-    assert policy.export(tmp_path / "lora") is None
+    policy.export(tmp_path / "lora")
     found = make_writer(lora=str(tmp_path / "lora"))
     found.check(prefixes)
     written = {p.metadata["opening"]: p.text for p in found(prefixes, round=1)}

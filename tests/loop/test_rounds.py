@@ -25,6 +25,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import (
     ConfigError,
     DataError,
+    ExportMismatchError,
     RaftdiffError,
     ResumeError,
     RunLockedError,
@@ -138,9 +139,9 @@ def test_run_raises_reward_and_writes_lora_report_and_metrics(tmp_path):
 class UnreadableExportPolicy(ThreeWeights):
     """Its file cannot be read as it was written."""
 
-    def export(self, path: Path, metadata: Mapping[str, str] | None = None) -> str | None:
+    def export(self, path: Path, metadata: Mapping[str, str] | None = None) -> None:
         super().export(path, metadata)
-        return "its outputs are 14.0% off"
+        raise ExportMismatchError("its outputs are 14.0% off")
 
 
 @pytest.mark.integration
@@ -712,7 +713,7 @@ def test_export_uses_ema_weights(tmp_path):
     saved = checkpoint.CheckpointManager(result.folder / "checkpoints").load(1)
     policy = ThreeWeights()
     policy.load_adapter(saved.tensors("ema"))
-    assert policy.export(tmp_path) is None
+    policy.export(tmp_path)
     assert read_exported_adapter(result.folder) == (tmp_path / ADAPTER_FILE).read_bytes()
     assert not torch.equal(saved.tensors("ema")["color"], saved.tensors("adapter")["color"])
 

@@ -254,7 +254,7 @@ def test_gradient_checkpointing_replays_dropout_after_reference_pass(family: str
 def test_loaded_lora_has_no_dropout(tmp_path: Path):
     policy = make_policy("sd-eps", AdapterConfig(rank=2, dropout=0.5, targets="attention"))
     perturb_adapter(policy)
-    assert policy.export(tmp_path) is None
+    policy.export(tmp_path)
     pipeline = build("sd-eps")
     attach_lora(pipeline, tmp_path, "loaded")
     first, second = (
@@ -273,7 +273,7 @@ def test_sampler_uses_existing_lora_and_adds_none(family: str, tmp_path: Path):
     assert_same(stack_latents(sampler.sample(PROMPTS, SEEDS)), stack_latents(base))
     assert list_adapters(sampler.denoiser) == []
     perturb_adapter(policy, scale=0.3)
-    assert policy.export(tmp_path) is None
+    policy.export(tmp_path)
     attach_lora(pipeline, tmp_path, "trained")
     aligned = stack_latents(sampler.sample(PROMPTS, SEEDS))
     assert_same(aligned, stack_latents(policy.sample(PROMPTS, SEEDS)))
@@ -345,7 +345,7 @@ def test_exported_lora_reproduces_images_in_stock_pipeline(family: str, targets,
     policy = make_policy(family, AdapterConfig(rank=2, alpha=4, targets=targets))
     perturb_adapter(policy, 0.3)
     expected = policy.sample(PROMPTS[:2], SEEDS[:2])
-    assert policy.export(tmp_path / "lora") is None
+    policy.export(tmp_path / "lora")
 
     build(family).save_pretrained(tmp_path / "base")
     logging.getLogger("diffusers").addHandler(caplog.handler)
@@ -377,7 +377,7 @@ def test_exported_lora_reproduces_images_in_stock_pipeline(family: str, targets,
 def test_full_fine_tuning_exports_denoiser_as_folder(tmp_path: Path):
     policy = make_policy("sd-eps", AdapterConfig(method="full"))
     perturb_adapter(policy)
-    assert policy.export(tmp_path) is None
+    policy.export(tmp_path)
     pipeline = build("sd-eps")
     pipeline.unet = UNet2DConditionModel.from_pretrained(tmp_path / "unet")
     again = DiffusionPolicy(pipeline, num_inference_steps=2, guidance_scale=1.0)
@@ -387,7 +387,7 @@ def test_full_fine_tuning_exports_denoiser_as_folder(tmp_path: Path):
 @pytest.mark.integration
 def test_full_fine_tune_of_16_bit_base_loads_in_base_dtype(tmp_path: Path):
     policy = DiffusionPolicy(build("sd-eps").to(torch.bfloat16), AdapterConfig(method="full"), num_inference_steps=2)
-    assert policy.export(tmp_path) is None
+    policy.export(tmp_path)
     pipeline = build("sd-eps").to(torch.bfloat16)
     exec(
         policy.load_snippet(str(tmp_path)),

@@ -43,7 +43,7 @@ def make_trained_policy(family: str = "sd-eps", **adapter: Any) -> Any:
 )
 def test_exported_lora_is_initial_policy_and_reference(family: str, adapter: dict, tmp_path: Path):
     policy = make_trained_policy(family, **adapter)
-    assert policy.export(tmp_path) is None
+    policy.export(tmp_path)
     samples, noise = make_batch(policy)
     with policy.reference():
         base_B = policy.per_sample_loss(samples, noise)
@@ -72,7 +72,7 @@ def test_per_layer_ranks_are_kept(tmp_path: Path):
     policy = make_trained_policy(targets=["to_q", "to_v"])
     samples, noise = make_batch(policy)
     expected_B = policy.per_sample_loss(samples, noise)
-    assert policy.export(tmp_path / "all") is None
+    policy.export(tmp_path / "all")
     state = load_file(tmp_path / "all" / ADAPTER_FILE)
     wider = [name for name in state if "mid_block" in name]
     for name in wider:  # rows and columns of zeros change nothing
@@ -85,14 +85,14 @@ def test_per_layer_ranks_are_kept(tmp_path: Path):
     assert {rank for name, rank in shapes.items() if "mid_block" in name} == {3}
     assert {rank for name, rank in shapes.items() if "mid_block" not in name} == {2}
     assert_same(policy.per_sample_loss(samples, noise), expected_B)
-    assert policy.export(tmp_path / "again") is None  # which compares what it wrote
-    assert policy.export(tmp_path / "again.safetensors", format="kohya") is None
+    policy.export(tmp_path / "again")  # which compares what it wrote
+    policy.export(tmp_path / "again.safetensors", format="kohya")
     assert_same(make_initialized_policy(tmp_path / "again.safetensors").per_sample_loss(samples, noise), expected_B)
 
 
 @pytest.mark.filterwarnings("ignore:`lora_bias=True` was passed")  # peft could not merge this LoRA
 def test_lora_biases_apply_in_sampling(tmp_path: Path):
-    assert make_trained_policy().export(tmp_path) is None
+    make_trained_policy().export(tmp_path)
     state = load_file(tmp_path / ADAPTER_FILE)
     biases = {name.replace("weight", "bias"): torch.ones(len(b)) for name, b in state.items() if ".lora_B." in name}
     save_file(state | biases, tmp_path / "biased.safetensors")
@@ -120,7 +120,7 @@ def test_biases_do_not_depend_on_alpha_and_have_no_kohya_format(tmp_path: Path):
 
 
 def test_text_encoder_weights_are_skipped_with_warning(tmp_path: Path, caplog):
-    assert make_trained_policy().export(tmp_path) is None
+    make_trained_policy().export(tmp_path)
     state = load_file(tmp_path / ADAPTER_FILE)
     layer = "text_encoder.text_model.encoder.layers.0.self_attn.q_proj"
     width = make_pipeline("sd-eps").text_encoder.config.hidden_size
@@ -141,7 +141,7 @@ def test_init_from_lora_with_only_text_encoder_layers(tmp_path: Path):
     assert torch.equal(encoder_layer.get_delta_weight("raftdiff"), torch.full((width, width), 4.0))
     denoiser_layer = policy.denoiser.get_submodule("mid_block.attentions.0.transformer_blocks.0.attn1.to_q")
     assert not denoiser_layer.get_delta_weight("raftdiff").any()
-    assert policy.export(tmp_path / "lora") is None
+    policy.export(tmp_path / "lora")
     with pytest.raises(ConfigError, match=r"adapter\.text_encoders"):
         make_initialized_policy(file)
 
@@ -152,7 +152,7 @@ def test_llm_starts_from_peft_folder(tmp_path: Path):
     samples = policy.sample(PROMPTS, SEEDS)
     noise = policy.draw_noise(samples, torch.Generator())
     start_B = policy.per_sample_loss(samples, noise)
-    assert policy.export(tmp_path) is None
+    policy.export(tmp_path)
     policy = LanguagePolicy(make_tiny_language_model(), AdapterConfig(init_from=str(tmp_path)), max_new_tokens=4)
     assert_same(policy.per_sample_loss(samples, noise), start_B)
     perturb_adapter(policy)
@@ -162,7 +162,7 @@ def test_llm_starts_from_peft_folder(tmp_path: Path):
 
 @pytest.mark.slow
 def test_mismatched_lora_is_rejected(tmp_path: Path):
-    assert make_trained_policy().export(tmp_path / "lora") is None
+    make_trained_policy().export(tmp_path / "lora")
     make_trained_policy(method="dora").export(tmp_path / "dora")
     save_file({"unet.conv_in.weight": torch.ones(2, 2)}, tmp_path / "model.safetensors")
     (tmp_path / "empty").mkdir()

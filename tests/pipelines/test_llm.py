@@ -26,7 +26,7 @@ from transformers import (
 )
 
 from raftdiff.config.schema import AdapterConfig, ModelConfig, RunConfig, TrainingConfig
-from raftdiff.core.errors import ConfigError, DataError, WeightsError
+from raftdiff.core.errors import ConfigError, DataError, ExportMismatchError, WeightsError
 from raftdiff.core.types import Example, Prompt, Sample, pad_rows
 from raftdiff.pipelines.language import sampler
 from raftdiff.pipelines.language.model import LanguageModel, check_weights_dtype, load_language_model
@@ -499,7 +499,7 @@ def test_lora_and_value_head_init_preserve_global_rng():
 
 def test_lora_with_dropout_is_exported(tmp_path: Path):
     policy = perturb_policy(make_perturbed_policy(adapter=AdapterConfig(rank=2, dropout=0.5, targets="attention")))
-    assert policy.export(tmp_path) is None
+    policy.export(tmp_path)
     again = LanguagePolicy(make_tiny_language_model(), AdapterConfig(init_from=str(tmp_path)))
     for name, tensor in again.adapter_state().items():
         assert torch.equal(tensor, policy.adapter_state()[name])
@@ -553,7 +553,7 @@ def test_value_head_is_zero_initialized_trained_saved_and_not_exported(tmp_path)
     )
     again.load_adapter(state)
     assert_same(again.log_prob_and_value(samples)[1], policy.log_prob_and_value(samples)[1])
-    assert policy.export(tmp_path, {}) is None
+    policy.export(tmp_path, {})
     trained = LanguagePolicy(make_tiny_language_model(), AdapterConfig(init_from=str(tmp_path))).adapter_state()
     assert trained.keys() == {name for name in state if "value" not in name}
     with pytest.raises(WeightsError, match="value_head"):
@@ -572,7 +572,7 @@ def test_values_require_value_head():
 def test_exported_adapter_matches_in_peft(family: str, tmp_path: Path):
     policy, ids = make_perturbed_policy(family), torch.tensor([[2, 3, 4, 5]])
     make_tiny_language_model(family).save_pretrained(tmp_path / "base")
-    assert policy.export(tmp_path / "lora", {"base_model": "some/base"}) is None
+    policy.export(tmp_path / "lora", {"base_model": "some/base"})
     settings = json.loads((tmp_path / "lora" / "adapter_config.json").read_text())
     assert settings["task_type"] == "CAUSAL_LM" and settings["base_model_name_or_path"] == "some/base"
     base = AutoModelForCausalLM.from_pretrained(tmp_path / "base")
@@ -584,7 +584,7 @@ def test_exported_adapter_matches_in_peft(family: str, tmp_path: Path):
 def test_export_leaves_policy_unchanged(tmp_path):
     policy = make_perturbed_policy()
     before, passes = policy.sample(ASKED, SEEDS), policy.passes
-    assert policy.export(tmp_path, {}) is None
+    policy.export(tmp_path, {})
     assert policy.passes == passes and get_tokens(policy.sample(ASKED, SEEDS)) == get_tokens(before)
     samples = policy.sample(ASKED, SEEDS)
     policy.per_sample_loss(samples, policy.draw_noise(samples, GENERATOR)).sum().backward()
@@ -600,12 +600,13 @@ def test_export_mismatch_names_layer(tmp_path, monkeypatch):
         policy.model.model.layers[0].self_attn.q_proj.lora_B["check"].weight.data[0] += 1
 
     monkeypatch.setattr(policy.adapter, "_load_saved", corrupted)
-    assert policy.export(tmp_path, {}) == "its transformer.model.layers.0.self_attn.q_proj differs"
+    with pytest.raises(ExportMismatchError, match=r"its transformer\.model\.layers\.0\.self_attn\.q_proj differs"):
+        policy.export(tmp_path, {})
 
 
 def test_adapter_merges_and_unloads(tmp_path):
     policy = make_perturbed_policy()
-    assert policy.export(tmp_path, {}) is None
+    policy.export(tmp_path, {})
     ids = torch.tensor([[2, 3, 4]])
     aligned = policy.model(ids).logits
     fresh = make_tiny_language_model()
@@ -699,7 +700,7 @@ def test_export_check_is_exact_in_any_precision(dtype: torch.dtype, tmp_path):
     ids = torch.tensor([[3, 4, 5, 6]])
     with torch.no_grad(), policy.reference():
         base = policy.model(ids).logits.float()
-    assert policy.export(tmp_path) is None
+    policy.export(tmp_path)
     # In bf16, rounding moves the outputs by 1%, and this small change of them by 29%.
     policy.adapter.check(tmp_path, lambda: policy.model(ids).logits.float() - base)
 

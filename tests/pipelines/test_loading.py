@@ -537,7 +537,7 @@ def test_incompatible_scheduler_is_rejected(family: str, scheduler: str, line: s
 def test_lora_of_another_base_is_rejected(tmp_path: Path):
     policy = make_policy("sd-eps")
     perturb_adapter(policy)
-    assert policy.export(tmp_path) is None
+    policy.export(tmp_path)
     load_lora(build("sd-eps"), str(tmp_path))
     with raises_one_line(r".* does not fit .*", WeightsError):
         load_lora(build("sd3"), str(tmp_path))
@@ -560,7 +560,7 @@ def test_lora_with_manifest_mismatch_is_rejected(tmp_path: Path):
     policy = make_policy("sd-eps")
     perturb_adapter(policy)
     with publish_folder(tmp_path / "lora") as staging:
-        assert policy.export(staging) is None
+        policy.export(staging)
     (file,) = (tmp_path / "lora").glob("*.safetensors")
     load_lora(build("sd-eps"), str(tmp_path / "lora"))
     data = bytearray(file.read_bytes())
@@ -579,7 +579,7 @@ def test_lora_with_manifest_mismatch_is_rejected(tmp_path: Path):
 def write_exported_lora(folder: Path) -> Path:
     policy = make_policy("sd-eps")
     perturb_adapter(policy)
-    assert policy.export(folder) is None
+    policy.export(folder)
     [file] = folder.glob("*.safetensors")
     return file
 
@@ -657,7 +657,7 @@ def test_export_check_passes_with_many_step_scheduler(tmp_path: Path):
     policy = build_policy(RunConfig(model=model, sampling={"num_inference_steps": 20}), load_pipeline(model))
     assert policy.passes == 0
     perturb_adapter(policy)
-    assert policy.export(tmp_path) is None
+    policy.export(tmp_path)
 
 
 @pytest.mark.slow

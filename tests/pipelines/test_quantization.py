@@ -111,7 +111,7 @@ def test_lora_from_quantized_transformer_loads_on_unquantized(
     perturb_adapter(policy)
     with policy.reference():
         torch.testing.assert_close(policy.per_sample_loss(samples, noise), base_B)
-    assert policy.export(tmp_path) is None
+    policy.export(tmp_path)
     assert not base_differs(plain.denoiser, tmp_path)  # unknown
     plain = make_policy("flux", adapter=AdapterConfig(init_from=str(tmp_path)))
     torch.testing.assert_close(
@@ -140,7 +140,7 @@ def test_quantized_run_exports_lora_that_merges_into_unquantized(save_model, tmp
 @pytest.mark.parametrize("quantization", ["nf4", "int8"])
 def test_dora_is_not_merged_into_quantized_weights(quantization: Any, save_model, tmp_path: Path, bitsandbytes_on_cpu):
     policy, pipeline = make_policy("flux", method="dora"), load_quantized(save_model("flux"), quantization)
-    assert policy.export(tmp_path) is None
+    policy.export(tmp_path)
     with raises_one_line(rf".* is a DoRA .* cannot be added to the {quantization} weights of this FluxPipeline: .*"):
         load_lora(pipeline, str(tmp_path))
 
@@ -185,7 +185,7 @@ def test_lora_is_not_rounded_to_quantized_weights(save_model, tmp_path: Path):
     policy = make_policy("sd-eps", load_pipeline(ModelConfig(path=save_model("sd"), quantization="int8")))
     (tmp_path / "lora").mkdir()
     perturb_adapter(policy, 1.0)
-    assert policy.export(tmp_path / "lora") is None
+    policy.export(tmp_path / "lora")
     options = ["--model", save_model("sd"), "--quantization", "int8", "--steps", 2, "--guidance", 1, "--seeds", 1]
     for out, lora in {"base": [], "trained": ["--lora", tmp_path / "lora"]}.items():
         result = cli.run_cli("sample", *options, *lora, "--prompts", PROMPTS[0].text, "--output", tmp_path / out)
@@ -272,7 +272,7 @@ def test_quantized_language_model_samples_trains_and_exports(
     for log_prob_T, sample in zip(log_prob_BT, samples, strict=True):
         recorded_T = sample.completion.log_prob_T
         torch.testing.assert_close(log_prob_T[: len(recorded_T)], recorded_T, atol=policy.log_prob_rounding, rtol=0)
-    assert policy.export(tmp_path) is None
+    policy.export(tmp_path)
     LanguagePolicy(make_tiny_language_model(), AdapterConfig(init_from=str(tmp_path)))
 
 

@@ -49,7 +49,7 @@ def test_compiled_denoiser_predicts_trains_and_exports_like_eager(family: str, t
 
 
 def read_exported_names(policy: Any, folder: Path) -> set[str]:
-    assert policy.export(folder) is None
+    policy.export(folder)
     with safe_open(folder / ADAPTER_FILE, "pt") as file:
         return set(file.keys())
 
@@ -113,7 +113,7 @@ def test_channels_last_keeps_results_and_stored_weights(tmp_path: Path):
     (samples, noise), (expected, _) = make_batch(policy), make_batch(plain)
     assert_same(torch.stack([s.latents for s in samples]), torch.stack([s.latents for s in expected]))
     assert_same(policy.per_sample_loss(samples, noise), plain.per_sample_loss(samples, noise))
-    assert policy.export(tmp_path) is None
+    policy.export(tmp_path)
 
 
 def test_trained_weights_keep_their_layout():

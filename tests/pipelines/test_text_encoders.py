@@ -34,7 +34,7 @@ def test_text_encoders_are_trained_and_exported_with_denoiser(family: str, tmp_p
     moved_B.sum().backward()
     assert sum(bool(p.grad.any()) for p in policy.text_encoder_parameters() if p.grad is not None) >= 8
 
-    assert policy.export(tmp_path) is None
+    policy.export(tmp_path)
     stock = make_pipeline(family)
     stock.load_lora_weights(tmp_path)
     assert_same(generate_reference(stock, family), generate_reference(policy.pipeline, family))
@@ -54,7 +54,7 @@ def test_text_encoder_lora_works_in_16_bits_and_unloads(tmp_path: Path):
     perturb_adapter(policy, 0.1)
     assert_trains("sd-eps", policy)
     state = policy.adapter_state()
-    assert policy.export(tmp_path) is None
+    policy.export(tmp_path)
     assert all(torch.equal(tensor, state[name]) for name, tensor in policy.adapter_state().items())
     assert remove_policy_lora(policy.pipeline) and not list_adapters(policy.pipeline.text_encoder)
 
@@ -63,7 +63,7 @@ def test_text_encoder_lora_works_in_16_bits_and_unloads(tmp_path: Path):
 def test_text_encoder_lora_exports_with_interoperable_names(tmp_path: Path):
     policy = make_policy("sdxl", adapter=ADAPTER)
     perturb_adapter(policy)
-    assert policy.export(tmp_path / "lora.safetensors", format="kohya") is None
+    policy.export(tmp_path / "lora.safetensors", format="kohya")
     stock = make_pipeline("sdxl")
     stock.load_lora_weights(tmp_path / "lora.safetensors")
     assert_same(generate_reference(stock, "sdxl"), generate_reference(policy.pipeline, "sdxl"))

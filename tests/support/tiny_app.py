@@ -73,7 +73,7 @@ def write_lora(folder: Path, seed: int, header: dict[str, str] | None = None) ->
     state = policy.adapter_state()
     policy.load_adapter({name: torch.randn(t.shape, generator=generator) for name, t in state.items()})
     folder.mkdir(parents=True)
-    assert policy.export(folder, header or {}) is None
+    policy.export(folder, header or {})
     return folder
 
 

@@ -21,7 +21,7 @@ from safetensors.torch import load_file, save_file
 import raftdiff
 from raftdiff.cli.main import main
 from raftdiff.config.schema import AdapterConfig, RunConfig
-from raftdiff.core.errors import ConfigError, StorageError, WeightsError
+from raftdiff.core.errors import ConfigError, ExportMismatchError, StorageError, WeightsError
 from raftdiff.core.types import Prompt
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
@@ -59,8 +59,8 @@ def make_trained_policy(family: str, pipeline: Any = None, **adapter: Any) -> Di
 @pytest.mark.parametrize("family", ["sd-eps", "sdxl", "sd3", "flux"])
 def test_kohya_file_matches_diffusers_folder(family, tmp_path: Path):
     policy = make_trained_policy(family, alpha=5, targets="all")
-    assert policy.export(tmp_path / "lora") is None
-    assert policy.export(tmp_path / "kohya.safetensors", format="kohya") is None
+    policy.export(tmp_path / "lora")
+    policy.export(tmp_path / "kohya.safetensors", format="kohya")
     plain, loaded, other = (make_pipeline(family) for _ in range(3))
     loaded.load_lora_weights(tmp_path / "lora")
     other.load_lora_weights(tmp_path / "kohya.safetensors")
@@ -91,7 +91,7 @@ def test_kohya_skips_unmapped_layers_with_warning(tmp_path: Path, caplog):
     policy.export(tmp_path / "lora")
     policy = DiffusionPolicy(copy.deepcopy(base), AdapterConfig(init_from=tmp_path / "lora"), **settings)  # as `export`
     file, before = tmp_path / "kohya.safetensors", policy.adapter_state()
-    assert policy.export(file, format="kohya") is None
+    policy.export(file, format="kohya")
     [notice] = [line for line in caplog.messages if "no name in its format" in line]
     lost, gained = map(float, re.findall(r"(\d+\.\d) (?:of 255 levels )?from", notice))
     assert "(unet.time_embedding.cond_proj)" in notice
@@ -121,7 +121,7 @@ def test_pipeline_without_lora_loader_gets_peft_format(family, tmp_path: Path):
         base = policy.sample(PROMPTS, SEEDS)
     after = policy.sample(PROMPTS, SEEDS)
     assert_different(base[0].latents, after[0].latents)
-    assert policy.export(tmp_path) is None
+    policy.export(tmp_path)
     expected = generate_reference(policy.pipeline, family)
     pipe, merged = make_pipeline(family), make_pipeline(family)
     assert_same(torch.stack([s.latents for s in base]), generate_latents(merged, family))
@@ -150,7 +150,7 @@ def generate_latents(pipeline: Any, family: str) -> torch.Tensor:
 def test_half_precision_halves_size_and_passes_check(format, tmp_path: Path):
     policy = make_trained_policy("sd-eps", alpha=5)
     path = tmp_path / "lora.safetensors" if format == "kohya" else tmp_path
-    assert policy.export(path, format=format, dtype="fp16") is None
+    policy.export(path, format=format, dtype="fp16")
     state = load_file(path if format == "kohya" else path / ADAPTER_FILE)
     assert {t.dtype for name, t in state.items() if not name.endswith(".alpha")} == {torch.float16}
     assert {t.item() for name, t in state.items() if name.endswith(".alpha")} == ({2.0} if format == "kohya" else set())
@@ -158,7 +158,7 @@ def test_half_precision_halves_size_and_passes_check(format, tmp_path: Path):
 
 def test_bf16_base_passes_check_and_records_dtype(tmp_path: Path):
     policy = make_trained_policy("flux", make_pipeline("flux").to(torch.bfloat16), alpha=5)
-    assert policy.export(tmp_path) is None
+    policy.export(tmp_path)
     assert read_header(tmp_path / ADAPTER_FILE)["raftdiff.base_dtype"] == "bfloat16"
 
 
@@ -183,14 +183,17 @@ def make_faulty_saver(*, scale: float = 1.0, without: str | None = None) -> Any:
 def test_mismatching_export_is_kept_and_reported(save, dtype, tmp_path: Path):
     policy = make_trained_policy("sd-eps", make_pipeline("sd-eps").to(dtype))
     policy.pipeline.write_lora_layers = save
-    assert re.search(r"\Aits .* differs|weights match|hold NaN", policy.export(tmp_path))
+    with pytest.raises(ExportMismatchError, match=r"its .* differs|weights match|hold NaN"):
+        policy.export(tmp_path)
     assert (tmp_path / ADAPTER_FILE).is_file()
 
 
 def test_unloadable_export_is_kept_and_reported(tmp_path: Path):
     policy = make_trained_policy("sd-eps")
     policy.pipeline.load_lora_weights = functools.partial(raise_value_error, "no such key")
-    assert policy.export(tmp_path) == "no such key"
+    with pytest.raises(ExportMismatchError) as raised:
+        policy.export(tmp_path)
+    assert raised.value.difference == "no such key"
     assert list(policy.denoiser.peft_config) == ["raftdiff"] and (tmp_path / ADAPTER_FILE).is_file()
 
 
@@ -207,7 +210,7 @@ def test_check_leaves_policy_unchanged(family, tmp_path: Path, recwarn, caplog):
     passes = policy.passes
     logging.getLogger("diffusers").addHandler(caplog.handler)
     try:
-        assert policy.export(tmp_path) is None
+        policy.export(tmp_path)
     finally:
         logging.getLogger("diffusers").removeHandler(caplog.handler)
     assert (
@@ -225,7 +228,7 @@ def test_check_leaves_policy_unchanged(family, tmp_path: Path, recwarn, caplog):
 
 def test_full_fine_tuning_is_checked_weight_by_weight(tmp_path: Path):
     policy = make_trained_policy("sd-eps", method="full")
-    assert policy.export(tmp_path / "whole") is None
+    policy.export(tmp_path / "whole")
     save = policy.adapter.save
 
     def save_and_corrupt(path: Path, *args: Any, **kwargs: Any) -> list[str]:
@@ -237,7 +240,8 @@ def test_full_fine_tuning_is_checked_weight_by_weight(tmp_path: Path):
         return missing
 
     policy.adapter.save = save_and_corrupt
-    assert policy.export(tmp_path / "other") == "its conv_in.weight differs"
+    with pytest.raises(ExportMismatchError, match=r"its conv_in\.weight differs"):
+        policy.export(tmp_path / "other")
 
 
 # -- where it came from ------------------------------------------------------------------------------------------------
@@ -246,7 +250,7 @@ def test_full_fine_tuning_is_checked_weight_by_weight(tmp_path: Path):
 @pytest.mark.processor
 def test_header_records_provenance_and_stays_loadable(tmp_path: Path):
     policy = make_trained_policy("sd-eps", alpha=5)
-    assert policy.export(tmp_path, {"base_model": "me/model", "rewards": '{"clip": 1.0}'}) is None
+    policy.export(tmp_path, {"base_model": "me/model", "rewards": '{"clip": 1.0}'})
     header = read_header(tmp_path / ADAPTER_FILE)
     assert header["raftdiff.base_model"] == "me/model" and header["raftdiff.rewards"] == '{"clip": 1.0}'
     assert header["raftdiff.base_fingerprint"] == policy.fingerprint() and header["format"] == "pt"

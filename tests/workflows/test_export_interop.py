@@ -55,7 +55,7 @@ def read_layer_names(file: Path, suffix: str) -> set[str]:
 )
 def test_tensors_include_scale(family: str, prefix: str, rank_stabilized: bool, tmp_path: Path):
     policy = make_trained_policy(family, rank_stabilized=rank_stabilized)
-    assert policy.export(tmp_path) is None
+    policy.export(tmp_path)
     [file] = tmp_path.glob("*.safetensors")
     assert_updates_match(load_file(file), prefix, policy.denoiser)
 
@@ -71,7 +71,7 @@ def test_tensors_include_scale(family: str, prefix: str, rank_stabilized: bool, 
 )
 def test_kohya_export_of_recent_transformers(family: str, prefix: str, architecture: str, lora_file: Path):
     policy = make_trained_policy(family)
-    assert policy.export(lora_file, format="kohya") is None
+    policy.export(lora_file, format="kohya")
     assert_updates_match(load_file(lora_file), prefix, policy.denoiser)
     assert read_header(lora_file)["modelspec.architecture"] == architecture
 
@@ -117,7 +117,7 @@ def test_modulations_are_read_by_their_original_names(
 def test_anima_has_only_original_layer_names(lora_file: Path):
     """ComfyUI knows none of diffusers' names for Anima. diffusers' own converter must find the way back."""
     policy = make_trained_policy("anima", targets="linear")
-    assert policy.export(lora_file, format="kohya") is None
+    policy.export(lora_file, format="kohya")
     names = read_layer_names(lora_file, ".lora_A.weight")
     assert {name.split(".")[1] for name in names} == {"x_embedder", "t_embedder", "blocks", "final_layer"}
     assert names >= {
@@ -133,7 +133,7 @@ def test_anima_has_only_original_layer_names(lora_file: Path):
 def test_flux2_has_only_original_names(lora_file: Path):
     """stable-diffusion.cpp knows only those of diffusers' names that FLUX.1 has too, and InvokeAI rejects a mix."""
     policy = make_trained_policy("flux2-klein", targets="linear")
-    assert policy.export(lora_file, format="kohya") is None
+    policy.export(lora_file, format="kohya")
     names = read_layer_names(lora_file, ".lora_A.weight")
     assert {name.partition(".")[0] for name in names} == {"diffusion_model"}
     assert names >= {
@@ -159,9 +159,9 @@ def test_flux2_has_only_original_names(lora_file: Path):
 def test_clip_layers_have_text_model_prefix_once(family: str, component: str, prefix: str, lora_file: Path):
     policy = make_trained_policy(family, text_encoders=True)
     encoder = getattr(policy.pipeline, component)
-    assert policy.export(lora_file.parent / "lora") is None
+    policy.export(lora_file.parent / "lora")
     assert_updates_match(load_file(lora_file.parent / "lora" / ADAPTER_FILE), prefix, encoder)
-    assert policy.export(lora_file, format="kohya") is None
+    policy.export(lora_file, format="kohya")
     assert_updates_match(load_file(lora_file), prefix, encoder)
 
 
@@ -210,7 +210,7 @@ def test_sdxl_has_only_original_layer_names(lora_file: Path):
     }
     policy = make_policy("sdxl", pipeline, adapter=AdapterConfig(rank=2, targets=list(original_names)))
     perturb_adapter(policy)
-    assert policy.export(lora_file, format="kohya") is None
+    policy.export(lora_file, format="kohya")
     assert read_layer_names(lora_file, ".lora_down.weight") == {f"lora_unet_{name}" for name in original_names.values()}
 
 
@@ -228,7 +228,7 @@ def test_dora_is_exact_in_comfyui_and_in_raftdiff(
     family: str, layer_name: str, key: str, is_swapped: bool, lora_file: Path
 ):
     policy = make_trained_policy(family, method="dora", targets=[layer_name])
-    assert policy.export(lora_file, format="kohya") is None
+    policy.export(lora_file, format="kohya")
     layer = policy.denoiser.get_submodule(layer_name)
     base = layer.weight.detach().clone()
     update = layer.get_delta_weight("raftdiff").detach()
@@ -249,11 +249,11 @@ def test_dora_is_exact_in_comfyui_and_in_raftdiff(
 @pytest.mark.integration
 def test_dora_magnitudes_stay_in_fp32(lora_file: Path):
     policy = make_trained_policy("sd-eps", method="dora", targets=["conv_in"])
-    assert policy.export(lora_file.parent / "lora", dtype="bf16") is None
+    policy.export(lora_file.parent / "lora", dtype="bf16")
     assert (
         load_file(lora_file.parent / "lora" / ADAPTER_FILE)["unet.conv_in.lora_magnitude_vector"].dtype == torch.float32
     )
-    assert policy.export(lora_file, format="kohya", dtype="bf16") is None
+    policy.export(lora_file, format="kohya", dtype="bf16")
     assert load_file(lora_file)["lora_unet_conv_in.dora_scale"].dtype == torch.float32
 
 
@@ -301,4 +301,4 @@ def test_kohya_export_of_dora_in_bf16_on_gpu(lora_file: Path):
     adapter = AdapterConfig(method="dora", rank=2, alpha=5, text_encoders=True, targets="attention")
     policy = make_policy("flux", pipeline, adapter=adapter, precision="bf16")
     perturb_adapter(policy, 0.1)
-    assert policy.export(lora_file, format="kohya", dtype="fp16") is None
+    policy.export(lora_file, format="kohya", dtype="fp16")

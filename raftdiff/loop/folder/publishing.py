@@ -7,11 +7,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
 
-from raftdiff.core.errors import ConfigError, EndpointError, SamplingError, ScoringError, truncate
+from raftdiff.core.errors import ConfigError, EndpointError, ExportMismatchError, SamplingError, ScoringError, truncate
 from raftdiff.core.types import (
     Evaluation,
     Example,
@@ -370,23 +371,28 @@ def _export_adapter(run: Run, result: Result, evaluation_store: SampleStore, fai
     An export that fails verification is kept. The manifest and the model card then record the mismatch too.
     """
     notes = []
-    meta = {"round": result.exported.round, "rounds": result.reports[-1].round, "fingerprint": run.policy.fingerprint()}
+    meta: dict[str, Any] = {
+        "round": result.exported.round,
+        "rounds": result.reports[-1].round,
+        "fingerprint": run.policy.fingerprint(),
+    }
     if result.comfyui_path:
         meta["comfyui_lora"] = result.comfyui_path.name
     if failed_stage:
         meta["failed_stage"] = failed_stage
     with publish_folder(result.lora_path, meta=meta) as staging:
-        difference = run.policy.export(staging, build_provenance(run.config, run.data, run.initial_tags))
-        if difference:
+        try:
+            run.policy.export(staging, build_provenance(run.config, run.data, run.initial_tags))
+        except ExportMismatchError as error:
             notes.append(
-                f"{format_mismatch_warning(result.lora_path, difference)}. After updating diffusers and peft, "
+                f"{format_mismatch_warning(result.lora_path, error.difference)}. After updating diffusers and peft, "
                 f"{run.resume_hint} writes it again from the checkpoints"
             )
-            meta["check"] = difference
+            meta["check"] = error.difference
         for file in staging.rglob("*.safetensors"):
             sort_header(file)
         with _log_write_errors("the model card", notes.append):
             base_samples = evaluation_store.list_samples(0)
             aligned_samples = evaluation_store.list_samples(result.exported.round)
-            write_model_card(staging, result, base_samples, aligned_samples, difference=difference)
+            write_model_card(staging, result, base_samples, aligned_samples, difference=meta.get("check"))
     return notes

@@ -16,6 +16,7 @@ import torch
 import transformers
 
 from raftdiff.config.schema import ModelConfig
+from raftdiff.core.commands import format_pip_install
 from raftdiff.core.errors import ConfigError, MissingExtraError
 from raftdiff.pipelines.pipeline_utils import get_model_index_entries, read_model_index
 from raftdiff.runtime.memory import list_modules
@@ -39,7 +40,8 @@ def check_quantization(model: ModelConfig, device: torch.device | str) -> None:
     setting = f"model.quantization: {model.quantization}"
     library = "bitsandbytes" if model.quantization == "nf4" else "torchao"
     if importlib.util.find_spec(library) is None:
-        raise MissingExtraError(f"{setting} needs {library}; pip install 'raftdiff[{library}]'")
+        command = format_pip_install(f"raftdiff[{library}]")
+        raise MissingExtraError(f"{setting} needs {library}; {command}")
     if model.quantization == "nf4" and device.type != "cuda":
         raise ConfigError(f"{setting} needs an NVIDIA GPU, and this model is on {device.type}; set it to int8")
     if model.quantization == "fp8" and device.type == "mps":

@@ -6,6 +6,7 @@ import torch
 from diffusers import ModelMixin, attention_backend
 from diffusers.models import attention_processor as processors
 
+from raftdiff.core.commands import format_pip_install
 from raftdiff.core.errors import ConfigError, MissingExtraError, truncate
 from raftdiff.runtime import _compat
 from raftdiff.runtime.xformers_setup import prepare_xformers
@@ -62,7 +63,8 @@ def set_attention(denoiser: ModelMixin, backend: str, device: torch.device) -> N
     except Exception as error:  # import errors, missing kernels, incompatible versions
         package = {"xformers": "'raftdiff[xformers]'", "flash": "flash-attn"}[backend]
         raise MissingExtraError(
-            f"{setting} cannot be used here ({truncate(str(error), 200)}); pip install {package}, or set it to sdpa"
+            f"{setting} cannot be used here ({truncate(str(error), 200)}); {format_pip_install(package)}, or set it "
+            "to sdpa"
         ) from error
 
 

@@ -9,6 +9,7 @@ from dataclasses import fields
 from functools import partial
 
 from raftdiff.config.overrides import read_rewards
+from raftdiff.core.commands import format_pip_install
 from raftdiff.core.errors import ConfigError, MissingExtraError
 from raftdiff.runtime.terminal import Console
 
@@ -20,7 +21,7 @@ def app(args: Namespace, console: Console) -> None:
     try:
         from raftdiff.app.server import AppConfig, serve
     except ModuleNotFoundError as error:
-        raise MissingExtraError(f"the app needs {error.name}: pip install 'raftdiff[app]'") from None
+        raise MissingExtraError(f"the app needs {error.name}: {format_pip_install('raftdiff[app]')}") from None
     for name in args.reward:
         if ":" in name:
             raise ConfigError(f"--reward {name}: the app imports no code; register it by a name (docs/extending.md)")
@@ -43,7 +44,8 @@ def reward(args: Namespace, console: Console) -> None:
 
         from raftdiff.reward_models.remote.server import create_app
     except ModuleNotFoundError as error:
-        raise MissingExtraError(f"the reward server needs {error.name}: pip install 'raftdiff[serve]'") from None
+        command = format_pip_install("raftdiff[serve]")
+        raise MissingExtraError(f"the reward server needs {error.name}: {command}") from None
     from raftdiff.assembly.devices import get_default_device
     from raftdiff.assembly.rewards import build_reward
 

@@ -6,6 +6,7 @@ from argparse import Namespace
 from datetime import datetime
 
 from raftdiff.config.loading import PRESETS_DIR, dump_config, list_presets
+from raftdiff.core.commands import format_command
 from raftdiff.core.registry import ALGORITHMS, JUDGES, POLICIES, REWARDS
 from raftdiff.runtime.terminal import Console, Table
 
@@ -49,4 +50,5 @@ def cache(args: Namespace, console: Console) -> None:
         table.add_row(entry.description, f"{entry.size_bytes / 1e6:,.1f}", used)
     console.print(table)
     size = sum(entry.size_bytes for entry in entries) / 1e6
-    console.print(f"{size:,.0f} MB; `raftdiff cache --output {args.output} --clear` deletes them")
+    command = format_command("raftdiff", "cache", "--output", args.output, "--clear")
+    console.print(f"{size:,.0f} MB; `{command}` deletes them", soft_wrap=True)

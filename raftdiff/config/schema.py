@@ -20,6 +20,7 @@ from typing import Annotated, Literal
 from pydantic import BeforeValidator, Discriminator, Field, Tag, field_validator, model_validator
 from pydantic.fields import FieldInfo
 
+from raftdiff.core.commands import format_command
 from raftdiff.core.errors import ConfigError, short_repr
 from raftdiff.core.fields import (
     BaseConfig,
@@ -764,6 +765,12 @@ class RunConfig(BaseConfig):
     def trigger(self) -> str | None:
         """All triggers as one text to show, or None if there are none."""
         return ", ".join(self.triggers) or None
+
+    def format_command(self, subcommand: str, *arguments: object) -> str:
+        """Return a `raftdiff` command that builds this run, with `--allow-code` if the run imports code."""
+        names = [self.algorithm.name, *(reward.name for reward in (*self.rewards, *self.evaluation.held_out_rewards))]
+        options = ["--allow-code"] if any(":" in name for name in names) else []
+        return format_command("raftdiff", subcommand, *arguments, *options)
 
     @property
     def has_only_example_images(self) -> bool:

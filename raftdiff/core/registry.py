@@ -27,6 +27,7 @@ from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any, Literal, TypeVar, cast, get_args, get_origin, get_type_hints
 
+from .commands import format_pip_install
 from .errors import ConfigError, MissingExtraError, short_repr, truncate
 from .suggestions import check_choice, suggest_name
 
@@ -307,8 +308,8 @@ def _get_install_command(module: str) -> str:
     for requirement in requirements:
         match = re.match(r"(?P<package>[\w.-]+).*\bextra == [\"'](?P<extra>[\w.-]+)[\"']", requirement)
         if match and _normalize_package_name(match["package"]) == package:
-            return f"pip install 'raftdiff[{match['extra']}]'"
-    return f"pip install {package}"
+            return format_pip_install(f"raftdiff[{match['extra']}]")
+    return format_pip_install(package)
 
 
 def _normalize_package_name(package: str) -> str:

@@ -12,6 +12,7 @@ from itertools import chain
 from pathlib import Path
 
 from raftdiff.config.schema import DataConfig
+from raftdiff.core.commands import format_pip_install
 from raftdiff.core.errors import DataError, MissingExtraError, truncate
 from raftdiff.storage.files import wrap_read_errors
 
@@ -256,8 +257,8 @@ def _list_hub_files(name: str, split: str) -> list[str]:
     try:
         from datasets import load_dataset_builder
     except ImportError:
-        message = f"there is no file or folder {name}; a dataset of the Hugging Face Hub needs: pip install"
-        raise MissingExtraError(f"{message} 'raftdiff[datasets]'") from None
+        message = f"there is no file or folder {name}; a dataset of the Hugging Face Hub needs"
+        raise MissingExtraError(f"{message}: {format_pip_install('raftdiff[datasets]')}") from None
     try:
         builder = load_dataset_builder(name)
         if builder.name != "parquet":

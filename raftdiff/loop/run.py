@@ -169,7 +169,7 @@ class Run:
         """The command or the Python call that resumes the run."""
         if self.has_user_objects:
             return f"`align(..., name={self.config.name!r}, resume=True)`"
-        return f"`raftdiff resume {self.config.folder}`"
+        return f"`{self.config.format_command('resume', self.config.folder)}`"
 
 
 class Session:

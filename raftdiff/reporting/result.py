@@ -13,6 +13,7 @@ import numpy as np
 from PIL import Image
 
 from raftdiff.config.schema import RunConfig
+from raftdiff.core.commands import format_pip_install
 from raftdiff.core.errors import DataError, MissingExtraError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Evaluation, FinalPart, PairedEvaluation, RoundReport, Sample
@@ -196,7 +197,9 @@ class Result:
         try:
             import pandas
         except ImportError:
-            raise MissingExtraError("result.history needs pandas; pip install 'raftdiff[notebook]'") from None
+            raise MissingExtraError(
+                f"result.history needs pandas; {format_pip_install('raftdiff[notebook]')}"
+            ) from None
         rows = [flatten_metrics(report) | _flatten_gains(report) for report in self.reports]
         return pandas.DataFrame(rows, index=pandas.Index([report.round for report in self.reports], name="round"))
 
@@ -213,7 +216,9 @@ class Result:
         try:
             from matplotlib import pyplot
         except ImportError:
-            raise MissingExtraError("result.plot() needs matplotlib; pip install 'raftdiff[notebook]'") from None
+            raise MissingExtraError(
+                f"result.plot() needs matplotlib; {format_pip_install('raftdiff[notebook]')}"
+            ) from None
         charts = build_held_out_curves(self.reports, self.config.trained_rewards)
         columns = min(MAX_PLOT_COLUMNS, len(charts))
         rows = math.ceil(len(charts) / columns)

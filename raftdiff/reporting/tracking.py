@@ -22,6 +22,7 @@ import numpy as np
 from accelerate import Accelerator
 
 from raftdiff.config.schema import RunConfig
+from raftdiff.core.commands import format_pip_install
 from raftdiff.core.errors import MissingExtraError, truncate
 from raftdiff.core.types import Sample
 from raftdiff.storage.files import write_file
@@ -85,7 +86,9 @@ class _WandbTracker(Tracker):
         try:
             import wandb
         except ImportError:
-            raise MissingExtraError("tracker: wandb is not installed; pip install 'raftdiff[wandb]'") from None
+            raise MissingExtraError(
+                f"tracker: wandb is not installed; {format_pip_install('raftdiff[wandb]')}"
+            ) from None
         self._wandb = wandb
         self._config = config
         self._run: Any = None

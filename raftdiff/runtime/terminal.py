@@ -9,7 +9,7 @@ import logging
 from typing import Any
 
 from rich import console, status, table
-from rich.console import ConsoleRenderable, RenderableType
+from rich.console import RenderableType
 from rich.logging import RichHandler
 from rich.text import Text
 
@@ -74,8 +74,12 @@ class LogHandler(RichHandler):
     """A log handler that writes to standard error, so that standard output has only the results of a command."""
 
     def __init__(self) -> None:
-        super().__init__(console=Console(stderr=True), show_time=False, show_path=False)
+        super().__init__(console=Console(stderr=True))
 
-    def render_message(self, record: logging.LogRecord, message: str) -> ConsoleRenderable:
-        """Render a message with its control characters escaped. See `RichHandler.render_message`."""
-        return super().render_message(record, escape_control_characters(message))
+    def emit(self, record: logging.LogRecord) -> None:
+        """Print the level and the message, literally and without line breaks, which would split a command."""
+        line = Text.assemble(self.get_level_text(record), " ", escape_control_characters(self.format(record)))
+        try:
+            self.console.print(line, soft_wrap=True)
+        except OSError:
+            self.handleError(record)

@@ -6,6 +6,7 @@ import importlib
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
+from raftdiff.core.commands import format_pip_install
 from raftdiff.core.errors import ConfigError, MissingExtraError, truncate
 
 from . import _compat
@@ -13,7 +14,7 @@ from . import _compat
 if TYPE_CHECKING:
     import torch
 
-INSTALL_XFORMERS = "pip install 'raftdiff[xformers]'"
+INSTALL_XFORMERS = format_pip_install("raftdiff[xformers]")
 
 
 def check_xformers_import() -> None:

@@ -143,7 +143,8 @@ class History:
             if len(after.per_sample[name]) != len(before.per_sample[name]):
                 raise DataError(
                     f"metrics.jsonl is corrupt: rounds {reference} and {round} have different numbers of scores; "
-                    f"`raftdiff resume {self.config.folder}` restores it from the newest checkpoint"
+                    f"`{self.config.format_command('resume', self.config.folder)}` restores it from the newest "
+                    "checkpoint"
                 )
             gain_N = np.subtract(after.per_sample[name], before.per_sample[name])
             return gain_interval(gain_N, self._label_prompts(len(gain_N)), level=level)

@@ -500,7 +500,7 @@ def _advise_larger_evaluation(evidence: History, count: int) -> str:
 def _advise_on_open_gain(evidence: History, history: History) -> str:
     if evidence.objective == HELD_OUT_PAIRS:
         return "Compare the samples in the report, or use more pairs for training and evaluation."
-    command = f"raftdiff evaluate {history.config.folder} --seeds {4 * evidence.seeds_per_prompt}"
+    command = history.config.format_command("evaluate", history.config.folder, "--seeds", 4 * evidence.seeds_per_prompt)
     remedy = _suggest_remedy(history, may_gain=True)
     return f"Compare the samples in the report, or measure the gain more precisely with `{command}`. {remedy}"
 
@@ -529,7 +529,8 @@ def _suggest_remedy(history: History, *, may_gain: bool) -> str:
     elif history.base.is_offline or history.objective != "reward":
         remedy = "Check that the data is consistent, and use more of it for training and evaluation."
     elif may_gain:
-        remedy = f"Continue it with `raftdiff resume {config.folder} --rounds {max(config.rounds, 2 * last_round)}`"
+        command = config.format_command("resume", config.folder, "--rounds", max(config.rounds, 2 * last_round))
+        remedy = f"Continue it with `{command}`"
         if config.budget:
             remedy += f", after setting {format_settings({'budget': 2 * config.budget})} in its config.yaml"
         remedy = f"A hard task can take thousands of samples. {remedy}."

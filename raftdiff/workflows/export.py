@@ -22,6 +22,7 @@ from raftdiff.assembly.triggers import TRIGGERS_FILE, combine_triggers, read_bas
 from raftdiff.config.loading import validate_settings
 from raftdiff.config.paths import expand_path
 from raftdiff.config.schema import BaseConfig, Dtype, ModelConfig, RunConfig
+from raftdiff.core.commands import format_command
 from raftdiff.core.errors import ConfigError, ExportMismatchError, StorageError, WeightsError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.policy import LoraFormat
@@ -151,7 +152,9 @@ def convert_for_comfyui(run: RunLike, output: Path, *, round: int | None = None)
         _reject_full_fine_tune(config, "convert")
         lora = saved.find_lora()
     if config.adapter.method == "dora":
-        command = f"raftdiff export {config.folder} --round {read_meta(lora)['round']} --format kohya"
+        command = format_command(
+            "raftdiff", "export", config.folder, "--round", read_meta(lora)["round"], "--format", "kohya"
+        )
         raise ConfigError(f"a DoRA can only be converted with the weights of its model: run `{command}`")
     pipeline = build_meta_pipeline(config.model)
     state = read_lora(lora, pipeline)

@@ -27,6 +27,7 @@ from scipy.stats import binomtest
 
 from raftdiff.assembly.devices import get_default_device
 from raftdiff.config.schema import check_folder_name
+from raftdiff.core.commands import format_command
 from raftdiff.core.errors import ConfigError, DataError, ScoringError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Json, Sample
@@ -297,7 +298,7 @@ class FeedbackStore:
             DataError: there are no labels, or the file is corrupt.
         """
         if not self._metadata_path.exists():
-            command = f"raftdiff feedback {self._run_folder} --name {self.folder.name} ..."
+            command = format_command("raftdiff", "feedback", self._run_folder, "--name", self.folder.name, "...")
             raise DataError(f"{self.folder} has no labels; `{command}` creates them")
         try:
             return FeedbackMetadata.model_validate_json(read_file(self._metadata_path))

@@ -19,6 +19,7 @@ import yaml
 
 from raftdiff.assembly.devices import get_default_device
 from raftdiff.config.loading import validate_settings
+from raftdiff.core.commands import format_command
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.suggestions import suggest_name
@@ -168,7 +169,8 @@ def fit_principle_weights(
     models = {folder.name: PreferenceReward(folder, device=device) for folder in folders}
     principles = [principle for principle in models if principle != overall]
     if not principles:
-        raise DataError(f"{run_folder} has no preference models; `raftdiff preference train {run_folder}` trains them")
+        command = format_command("raftdiff", "preference", "train", run_folder)
+        raise DataError(f"{run_folder} has no preference models; `{command}` trains them")
 
     splits = {(model.meta["fit"]["held_out"], model.meta["fit"]["seed"]) for model in models.values()}
     if len(splits) > 1:

@@ -12,6 +12,7 @@ from typing import Any
 from raftdiff.assembly.build import load_model
 from raftdiff.config.overrides import is_single_file_name
 from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RunConfig
+from raftdiff.core.commands import format_command
 from raftdiff.core.errors import ConfigError, ResumeError, WeightsError
 from raftdiff.storage.files import verify_manifest
 from raftdiff.storage.metrics import is_finished, read_finished_reports
@@ -45,8 +46,7 @@ class SavedRun:
         reports = read_finished_reports(self.config.folder)
         last_round = reports[-1].round
         if not last_round:
-            folder = self.config.folder
-            raise ResumeError(f"{folder} has no finished round; `raftdiff resume {folder}` continues it")
+            raise ResumeError(f"{self.config.folder} has no finished round; `{self._resume_command}` continues it")
         if self.round is None:
             return compute_run_verdict(self.config, reports).round
         if not 1 <= self.round <= last_round:
@@ -60,7 +60,6 @@ class SavedRun:
             WeightsError: it is missing or corrupt.
             ResumeError: the run has not finished that round.
         """
-        folder = self.config.folder
         if self.round is not None:
             lora = self.config.paths.round_lora(self.find_round())
             if reason := verify_manifest(lora):
@@ -71,11 +70,15 @@ class SavedRun:
         lora = self.config.paths.lora
         if reason := verify_manifest(lora):
             raise WeightsError(
-                f"{lora} has no finished LoRA: {reason}; `raftdiff resume {folder}` writes it, or choose a --round"
+                f"{lora} has no finished LoRA: {reason}; `{self._resume_command}` writes it, or choose a --round"
             )
-        if not is_finished(folder):
-            logger.warning("%s is from before the latest rounds; `raftdiff resume %s` updates it", lora, folder)
+        if not is_finished(self.config.folder):
+            logger.warning("%s is from before the latest rounds; `%s` updates it", lora, self._resume_command)
         return lora
+
+    @property
+    def _resume_command(self) -> str:
+        return self.config.format_command("resume", self.config.folder)
 
     def load_model(self, model: ModelConfig, device: str = "cpu") -> Any:
         """Return the caller's pipeline, or else load the model. See `load_model`."""
@@ -86,7 +89,8 @@ class SavedRun:
         if mismatch := self.find_mismatch(pipeline):
             raise WeightsError(
                 f"{mismatch}: describe the model under `model` in the run's config.yaml, or pass the trained pipeline "
-                f"in Python (pipeline=...); to use the LoRA on this model anyway, add --model {self.config.model.path}"
+                "in Python (pipeline=...); to use the LoRA on this model anyway, add "
+                f"{format_command('--model', self.config.model.path)}"
             )
 
     def find_mismatch(self, pipeline: Any) -> str | None:

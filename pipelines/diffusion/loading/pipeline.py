@@ -26,6 +26,7 @@ from safetensors.torch import load_file
 from transformers import PreTrainedModel
 
 from raftdiff.config.schema import EmbeddingConfig, ModelConfig
+from raftdiff.core.commands import format_pip_install
 from raftdiff.core.errors import ConfigError, MissingExtraError, RaftdiffError, WeightsError, truncate
 from raftdiff.core.policy import Kwargs
 from raftdiff.core.registry import model_path
@@ -550,7 +551,7 @@ def check_weights_file(path: str, setting: str) -> None:
     if not Path(path).is_file():
         raise WeightsError(f"{setting} {path!r}: there is no such file")
     if Path(path).suffix == ".gguf" and importlib.util.find_spec("gguf") is None:
-        raise MissingExtraError(f"{setting} {path!r} needs gguf; pip install 'raftdiff[gguf]'")
+        raise MissingExtraError(f"{setting} {path!r} needs gguf; {format_pip_install('raftdiff[gguf]')}")
 
 
 def check_model_path(path: str, setting: str) -> None:

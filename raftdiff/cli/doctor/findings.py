@@ -10,6 +10,7 @@ from typing import Literal
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from raftdiff.core.commands import format_pip_install
 from raftdiff.runtime.xformers_setup import INSTALL_XFORMERS
 
 from .facts import EnvironmentInfo, PackageInfo, find_extras
@@ -60,7 +61,7 @@ def _check_requirements(facts: EnvironmentInfo) -> Iterator[Finding]:
                 continue
             if installed is None:
                 state = "which is not installed"
-                fix = f"pip install '{requirement.name}{requirement.specifier}'"
+                fix = format_pip_install(f"{requirement.name}{requirement.specifier}")
             elif requirement.specifier.contains(installed.version, prereleases=True):
                 continue
             else:
@@ -86,7 +87,7 @@ def _suggest_version_fix(name: str, requirement: Requirement) -> str:
         return REINSTALL_TORCH
     if name == "xformers":
         return "pip uninstall xformers  (torch's own attention is the default), or install the one for this torch"
-    return f"pip install --upgrade '{requirement.name}{requirement.specifier}'"
+    return format_pip_install("--upgrade", f"{requirement.name}{requirement.specifier}")
 
 
 def _check_builds(facts: EnvironmentInfo) -> Iterator[Finding]:
@@ -156,8 +157,8 @@ def _suggest_import_fix(names: Sequence[str], error: str) -> str:
     if "xformers" in names:
         return "pip uninstall xformers  (diffusers loads no model beside it)"
     if missing := re.search(r"No module named '(\w+)", error):
-        return f"pip install {missing[1]}"
-    return f"pip install --force-reinstall {names[0]}"
+        return format_pip_install(missing[1])
+    return format_pip_install("--force-reinstall", names[0])
 
 
 def _check_xformers(facts: EnvironmentInfo) -> Iterator[Finding]:

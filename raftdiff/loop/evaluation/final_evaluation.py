@@ -120,8 +120,9 @@ def _take_remaining_looks(
     for part, pair in latest.items():
         while next_seeds := choose_next_look(run.config, part, pair):
             if not has_time_for(part, next_seeds):
-                command = "raftdiff.evaluate_lora" if run.has_user_objects else f"raftdiff evaluate {run.config.folder}"
-                run.display.log(f"the result is not clear, but the time is up; measure it with `{command}`")
+                command = run.config.format_command("evaluate", run.config.folder)
+                hint = "raftdiff.evaluate_lora" if run.has_user_objects else command
+                run.display.log(f"the result is not clear, but the time is up; measure it with `{hint}`")
                 return
             run.display.log(f"the result is not clear yet, so each prompt gets {next_seeds} seeds")
             larger = parts.evaluate(part, next_seeds)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from raftdiff.core.commands import format_command
 from raftdiff.core.errors import DataError
 from raftdiff.core.references import NUM_BASELINE_SAMPLES, ReferenceReward
 from raftdiff.core.reward import Reward, split_frames
@@ -59,7 +60,7 @@ def restore_baseline(reward: Reward, run_folder: Path) -> None:
     if len(samples) < NUM_BASELINE_SAMPLES:
         raise DataError(
             f"reward {reward.name!r} needs the samples in {store.paths.samples}, and some are missing or corrupt: "
-            f"`raftdiff resume {run_folder}` generates them again"
+            f"`{format_command('raftdiff', 'resume', run_folder)}` generates them again"
         )
     reward.set_baseline(_read_valid_images(samples))
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -92,12 +91,10 @@ def _format_command(config: RunConfig, lora: Path | None, *, has_user_objects: b
     if lora:
         settings["adapter"]["init_from"] = str(lora)
     changes = _find_changes(load_given_config(paths).model_dump(mode="json"), settings)
-    arguments = ["raftdiff", "train", str(paths.given_config if paths.given_config.is_file() else paths.config)]
-    arguments += [f"--{key}={value if isinstance(value, str) else json.dumps(value)}" for key, value in changes.items()]
-    rewards = (*config.rewards, *config.evaluation.held_out_rewards)
-    if ":" in config.algorithm.name or any(":" in reward.name for reward in rewards):
-        arguments.append("--allow-code")
-    return shlex.join(arguments)
+    options = [f"--{key}={value if isinstance(value, str) else json.dumps(value)}" for key, value in changes.items()]
+    return config.format_command(
+        "train", paths.given_config if paths.given_config.is_file() else paths.config, *options
+    )
 
 
 def _find_changes(old: Mapping[str, object], new: Mapping[str, object], prefix: str = "") -> dict[str, object]:

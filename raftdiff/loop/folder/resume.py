@@ -16,6 +16,7 @@ from raftdiff.config.loading import (
 )
 from raftdiff.config.open_settings import fill_open_settings, list_default_options
 from raftdiff.config.paths import differs_only_in_paths, list_working_directories, make_paths_absolute
+from raftdiff.core.commands import format_command
 from raftdiff.core.errors import ChangedRunError, OutageError, PeerError, ResumeError, StorageError, mask_passwords
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import StageCost
@@ -59,8 +60,9 @@ def check_unused(folder: Path) -> None:
         ResumeError: it already contains one.
     """
     if RunPaths(folder).has_run:
+        command = format_command("raftdiff", "resume", folder)
         raise ResumeError(
-            f"{folder} already contains a run: continue it with `raftdiff resume {folder}`, or choose another --name "
+            f"{folder} already contains a run: continue it with `{command}`, or choose another --name "
             "(in Python, pass resume=True or overwrite=True to `align`)"
         )
 
@@ -234,7 +236,7 @@ def _format_resume_advice(run: Run) -> str:
         advice += " under the same launcher"
     if config.remote_uri and not run.has_user_objects:
         url = RemoteCopy(config.folder, config.remote_uri).remote_uri
-        advice += f", or on new machines with `raftdiff resume {url}`"
+        advice += f", or on new machines with `{config.format_command('resume', url)}`"
     return advice
 
 

@@ -62,7 +62,7 @@ class AppConfig:
     @property
     def is_exposed(self) -> bool:
         """Whether other machines can reach the app, directly or through a proxy or tunnel."""
-        return self.host not in LOOPBACK or bool(self.allow_hosts)
+        return self.host.lower() not in LOOPBACK or bool(self.allow_hosts)
 
     @property
     def can_train(self) -> bool:

@@ -238,6 +238,20 @@ def test_wildcard_bind_requires_host_name():
     assert "0.0.0.0:7860" not in allowed and "[::1]:7860" in allowed
 
 
+@pytest.mark.parametrize(
+    ("host", "port", "extra_hosts", "header"),
+    [
+        ("0.0.0.0", 7860, ["DESKTOP-AB12"], "desktop-ab12:7860"),
+        ("DESKTOP-AB12", 7860, [], "desktop-ab12:7860"),
+        ("::", 7860, ["FE80::1"], "[fe80::1]:7860"),
+        ("127.0.0.1", 7860, ["Proxy.example.org:443"], "proxy.example.org"),
+        ("192.168.1.5", 80, [], "192.168.1.5"),
+    ],
+)
+def test_hosts_are_listed_as_browsers_send_them(host, port, extra_hosts, header):
+    assert header in list_allowed_hosts(host, port, extra_hosts)
+
+
 def test_missing_login_is_reported_before_anything_loads(tmp_path, monkeypatch):
     monkeypatch.delenv("RAFTDIFF_APP_LOGIN", raising=False)
     output: list[str] = []

@@ -221,10 +221,11 @@ def _label_pairs(
         store.append_labels(principle.name, shard, answers)
 
         num_missing += sum(answer.preference is None for answer in answers)
-        if num_missing > MAX_MISSING_FRACTION * num_done:
+        num_judged = len(pairs) - len(unlabeled) + num_done  # with the valid labels of earlier calls
+        if num_missing > MAX_MISSING_FRACTION * num_judged:
             raise ScoringError(
-                f"the judge gave no valid answer for {num_missing} of {num_done} pairs (principle {principle.name}), "
-                f"and at most {MAX_MISSING_FRACTION:.0%} may be missing: try another model or other options"
+                f"the judge gave no valid answer for {num_missing} of {num_judged} pairs (principle {principle.name}),"
+                f" and at most {MAX_MISSING_FRACTION:.0%} may be missing: try another model or other options"
             )
         all_answers += answers
         _check_position_bias(all_answers, principle.name)

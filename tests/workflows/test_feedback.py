@@ -7,6 +7,7 @@ import math
 import re
 import shutil
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -157,6 +158,17 @@ def test_labels_of_another_judge_or_wording_need_another_name(run):
     label(run, ScriptedJudge(), [other], name="second")
     label(run, ScriptedJudge(), load_principles(["shapes/shape"]))
     assert [p.name for p in FeedbackStore(run).read_metadata().principles] == ["color", "shape"]
+
+
+def test_second_call_counts_the_earlier_labels(tmp_path):
+    samples = make_noisy_samples(32, 2)
+    samples = [replace(sample, id=str(i), prompt=Prompt(text=str(i // 2))) for i, sample in enumerate(samples)]
+    run = write_run(tmp_path / "run", samples)
+    for num_asked in (32, 1):
+        judge = ScriptedJudge(mute=["0"])
+        [counts] = label(run, judge)
+        assert len({frozenset(pair) for pair in judge.asked}) == num_asked
+        assert (counts.missing, counts.pairs) == (1, 32)
 
 
 def test_failing_judge_stops_labeling_and_keeps_labels(run):

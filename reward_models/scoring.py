@@ -147,8 +147,11 @@ def score_in_batches(
     is_scored: list[bool] = []
     chunk_values = [torch.empty(0)]
     first_failure: ScoringFailure | None = None
+    has_valid_sample = False
     while chunk := list(islice(remaining, BATCHES_PER_CHUNK * batcher.size)):
-        _check_modality(filter_valid(chunk), reward)
+        valid = filter_valid(chunk)
+        _check_modality(valid, reward)
+        has_valid_sample |= bool(valid)
         is_scorable = list_scorable(chunk, reward)
         value_B, failure = score_valid_samples(list(compress(chunk, is_scorable)), reward, batcher)
         is_scored += is_scorable
@@ -157,7 +160,12 @@ def score_in_batches(
 
     value_V = torch.cat(chunk_values)  # V: the scored samples
     if require_any and value_V.isnan().all():
-        cause = first_failure.describe() if first_failure else "they are invalid, or it does not apply to their prompts"
+        if first_failure:
+            cause = first_failure.describe()
+        elif has_valid_sample and reward.requirement:
+            cause = f"it needs {reward.requirement.description}, which none of them has"
+        else:
+            cause = "they are invalid"
         raise ScoringError(f"reward {reward.name!r} scored none of the {len(is_scored)} samples ({cause})")
     if max_failed is not None:
         check_failures(reward, int(value_V.isnan().sum()), len(value_V), max_failed, first_failure)

@@ -20,12 +20,12 @@ from raftdiff.functional.objectives import scalarize_applicable
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.stored_scores import build_combination, load_scores
 from raftdiff.reward_models.function import FunctionReward
-from raftdiff.reward_models.requirements import find_inapplicable
+from raftdiff.reward_models.requirements import find_inapplicable, require
 from raftdiff.reward_models.scoring import score_in_batches, score_samples
 from raftdiff.reward_models.text.rules import ExactMatchReward, LengthReward
 from raftdiff.storage.samples import SampleStore
 from raftdiff.verdict.evaluation import summarize_evaluation
-from support.tiny_runs import RecordingDisplay, make_tiny_config, make_tiny_pipeline, redness
+from support.tiny_runs import RecordingDisplay, Redness, make_tiny_config, make_tiny_pipeline, redness
 
 IMAGE = (InputImage(file=Path(), sha256="0", size=(8, 8)),)
 PROMPTS = {
@@ -161,3 +161,13 @@ def test_missing_reward_is_rejected_before_model_loads(tmp_path, settings, messa
     config = make_tiny_config(tmp_path, prompts={"source": write_prompts(tmp_path)}, **settings)
     with pytest.raises(DataError, match=message):
         build(config, rewards={"tint": tint}, before_loading=lambda *_: pytest.fail("not rejected before loading"))
+
+
+@pytest.mark.parametrize(("invalid_reason", "cause"), [(None, "needs text in double quotes"), ("black", "invalid")])
+def test_reward_that_scores_nothing_says_what_it_needs(invalid_reason, cause):
+    reward = Redness()
+    reward.requirement = require("text in double quotes", lambda prompt: '"' in prompt.text)
+    image = torch.zeros(3, 8, 8, dtype=torch.uint8)
+    sample = Sample(id="0", prompt=Prompt(text="a sign: 'open'"), seed=0, image=image, invalid_reason=invalid_reason)
+    with pytest.raises(ScoringError, match=cause):
+        score_in_batches([sample], reward, require_any=True)

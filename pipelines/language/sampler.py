@@ -55,6 +55,7 @@ class LanguageSampler(PipelineSampler):
         top_p: the probability mass of nucleus sampling. 1 samples from the whole vocabulary.
         max_new_tokens: the maximum length of a completion, in tokens.
         stop: stop strings. The text ends before the first one; the tokens are kept through the end of that string.
+            They may contain special tokens.
         batch_size: the number of completions generated at once.
         chat: whether to apply the tokenizer's chat template, if it has one.
         compile: whether to compile the decoding steps, if transformers supports that for this model.
@@ -103,6 +104,15 @@ class LanguageSampler(PipelineSampler):
         self.end_of_turn_ids = [] if template is None else template.find_end_of_turn(self.eos_token_ids)
         if self.end_of_turn_ids and self.end_of_turn_ids[-1] not in self.eos_token_ids:
             self.eos_token_ids.append(self.end_of_turn_ids[-1])  # some generation configs lack it
+        special_tokens = {
+            token_id: token.content for token_id, token in self.tokenizer.added_tokens_decoder.items() if token.special
+        }
+        self.stop_tokens = {
+            token_id: content
+            for token_id, content in special_tokens.items()
+            if token_id not in self.eos_token_ids and any(content in stop for stop in self.stop)
+        }
+        self._hidden_token_ids = special_tokens.keys() - self.stop_tokens.keys()
         self.pad_token_id = get_pad_token_id(self.tokenizer, self.eos_token_ids)
         self.encoder_decoder = (
             EncoderDecoderInputs(self.model, self.pad_token_id) if self.model.config.is_encoder_decoder else None
@@ -245,13 +255,15 @@ class LanguageSampler(PipelineSampler):
                 length = index + 1
                 finished = True
                 break
-        text = self.decode(tokens[:length])
+        text = self._decode_with_stop_tokens(tokens[:length])
         stop_positions = [text.find(stop) for stop in self.stop if stop in text]
         if stop_positions:
             finished = True
             text = text[: min(stop_positions)]
             # Binary search for the shortest prefix of the tokens that contains a stop string.
             length = bisect_left(range(1, length), True, key=lambda n: self._contains_stop(tokens[:n])) + 1
+        for content in self.stop_tokens.values():  # it remains where the rest of its stop string did not follow
+            text = text.replace(content, "")
         return text, Completion(
             tokens_T=tokens_T[:length].clone(),
             log_prob_T=log_prob_T[:length].clone(),
@@ -262,6 +274,13 @@ class LanguageSampler(PipelineSampler):
     def decode(self, tokens: Sequence[int]) -> str:
         """Return the text of token ids, without special tokens."""
         return self.tokenizer.decode(tokens, skip_special_tokens=True)
+
+    def _decode_with_stop_tokens(self, tokens: Sequence[int]) -> str:
+        """Like `decode`, but keep the special tokens that occur in a stop string."""
+        if not self.stop_tokens:
+            return self.decode(tokens)
+        visible = [token for token in tokens if token not in self._hidden_token_ids]
+        return self.tokenizer.decode(visible, skip_special_tokens=False)
 
     def _find_stopped_rows(
         self, prefix_length: int, input_ids: torch.Tensor, scores: torch.Tensor, **_: object
@@ -278,7 +297,7 @@ class LanguageSampler(PipelineSampler):
         return torch.tensor(stopped, device=input_ids.device)
 
     def _contains_stop(self, tokens: Sequence[int]) -> bool:
-        text = self.decode(tokens)
+        text = self._decode_with_stop_tokens(tokens)
         return any(stop in text for stop in self.stop)
 
     def _left_pad(self, prompts: Sequence[Prompt]) -> tuple[torch.Tensor, torch.Tensor]:

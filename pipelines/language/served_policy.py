@@ -61,7 +61,13 @@ class ServedPolicy(LanguagePolicy):
         assert server is not None
         if policy.model.config.is_encoder_decoder:
             raise ConfigError("sampling.vllm is for causal language models, and this is an encoder-decoder; remove it")
-        token_fields = {"logprobs": 0, "return_token_ids": True, "stop_token_ids": policy.sampler.eos_token_ids}
+        stop_token_ids = list(policy.sampler.eos_token_ids)
+        for token_id, content in policy.sampler.stop_tokens.items():  # vLLM's text has no special tokens to stop at
+            if content in config.sampling.stop:
+                stop_token_ids.append(token_id)
+            else:
+                logger.warning("sampling.stop: vLLM stops at %s only if that is a stop string by itself", content)
+        token_fields = {"logprobs": 0, "return_token_ids": True, "stop_token_ids": stop_token_ids}
         client_config = server.model_copy(update={"extra": NEUTRAL_SAMPLING_PARAMS | token_fields | server.extra})
         policy._client = CompletionClient(
             config, client_config, server.base_url, server_name="sampling server", setting=URL_SETTING

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import torch
 from peft import PeftModel
+from tokenizers import AddedToken
 from transformers import (
     AutoModelForCausalLM,
     BertConfig,
@@ -226,6 +227,21 @@ def test_stop_string_is_cut_from_text_but_kept_in_tokens():
             output = policy.tokenizer.decode(sample.completion.tokens_T, skip_special_tokens=True)
             assert any(output.endswith(stop) for stop in policy.sampler.stop)
     assert any("red" in s.text for s in free) and any("good bad" in s.text for s in free)
+
+
+def test_special_token_in_stop_string_ends_the_text():
+    def sample(stop: str, special_tokens: list[str]) -> list[Sample]:
+        model = make_tiny_language_model()
+        model.tokenizer.add_tokens([AddedToken(token, special=True) for token in special_tokens], special_tokens=True)
+        return make_perturbed_policy(model=model, max_new_tokens=20, stop=[stop]).sample(ASKED * 4, range(16))
+
+    tokens = next(row for row in get_tokens(sample("zebra", [])) if len(row) > 3 and min(row[:2]) >= 3)
+    first, second = (WORDS[token - 3] for token in tokens[:2])
+    for stop in (second, f"{first} {second}"):
+        samples = sample(stop, [second])
+        assert tokens[:2] in get_tokens(samples)
+        assert get_tokens(samples) == get_tokens(sample(stop, []))
+        assert not any(second in sample.text.split() for sample in samples)
 
 
 def test_stop_string_search_uses_only_last_tokens(monkeypatch):

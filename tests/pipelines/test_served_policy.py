@@ -27,7 +27,7 @@ from raftdiff.storage.samples import SampleStore
 from support.rounding import assert_same
 from support.server import serve_replies
 from support.tiny_runs import RecordingDisplay
-from support.tiny_text import PPO, PROMPTS, make_text_config, make_text_run, make_tiny_language_model
+from support.tiny_text import PPO, PROMPTS, UNKNOWN, make_text_config, make_text_run, make_tiny_language_model
 
 pytestmark = pytest.mark.integration
 
@@ -215,3 +215,11 @@ def test_incompatible_settings_are_rejected(settings, message):
     plain = {"model": {"modality": "text"}, "rewards": [{"name": "length"}], "sampling": {"vllm": server}}
     with pytest.raises(ValueError, match=message):
         RunConfig.model_validate(plain | settings)
+
+
+def test_server_stops_at_special_token(tmp_path):
+    with serve_replies(FakeVllm()) as (server, url):
+        config = make_served_config(tmp_path, url)
+        config = config.model_copy(update={"sampling": config.sampling.model_copy(update={"stop": [UNKNOWN, "red"]})})
+        make_text_run(config).policy.sample([Prompt(text="good")], [0])
+    assert server.requests[-1]["stop_token_ids"] == [1, 2]

@@ -13,12 +13,15 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
 from diffusers import DiffusionPipeline
+from diffusers.utils.torch_utils import unwrap_module
+from peft.tuners.tuners_utils import BaseTunerLayer
 
 from raftdiff.config.schema import Dtype
 from raftdiff.core.errors import ExportMismatchError, truncate
 from raftdiff.core.policy import LoraFormat, Policy, Sampler
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.runtime.batches import is_out_of_memory
+from raftdiff.runtime.memory import list_modules
 from raftdiff.runtime.precision import DTYPES
 from raftdiff.runtime.sharding import gather_to_cpu, is_sharded
 
@@ -26,7 +29,7 @@ from .diffusion.families import get_family
 from .lora.adapter import Adapter
 from .lora.hashing import hash_base_weights, hash_lora_weights
 from .lora.kohya import COMFYUI_DTYPE
-from .lora.lora import Lora, check_state
+from .lora.lora import Lora, check_state, list_adapters, remove_adapters
 from .output_encoder import OutputEncoder
 from .quantization import get_quantized_format
 from .sampler import PipelineSampler
@@ -55,6 +58,7 @@ class PipelinePolicy(Policy):
         self.sampler = sampler
         self.pipeline = sampler.pipeline
         self.denoiser: torch.nn.Module = sampler.denoiser
+        _remove_empty_lora_layers(self.pipeline)
 
     # -- implemented by subclasses --------------------------------------------------------------------------------
 
@@ -288,3 +292,10 @@ def hash_components(
 def _hash_tokenizer(tokenizer: Any) -> str:
     content = [sorted(tokenizer.get_vocab().items()), getattr(tokenizer, "chat_template", None)]
     return hashlib.sha256(json.dumps(content).encode()).hexdigest()[:16]
+
+
+def _remove_empty_lora_layers(pipeline: DiffusionPipeline) -> None:
+    """Remove the layers that `delete_adapters` leaves. They rename the weights, and a new LoRA would target them."""
+    for component in map(unwrap_module, list_modules(pipeline)):
+        if any(isinstance(layer, BaseTunerLayer) for layer in component.modules()) and not list_adapters(component):
+            remove_adapters(component)

@@ -30,8 +30,10 @@ from diffusers import (
 )
 from diffusers.pipelines.stable_diffusion.safety_checker import StableDiffusionSafetyChecker
 from peft import LoraConfig
+from safetensors.torch import load_file
 from transformers import CLIPConfig, CLIPImageProcessor, CLIPVisionConfig
 
+import raftdiff
 from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError, DataError, WeightsError
 from raftdiff.core.types import Sample, TrainingNoise
@@ -657,6 +659,43 @@ def test_second_alignment_starts_from_base(tmp_path: Path, caplog):
     assert read_exported_adapter(tmp_path / "first") == read_exported_adapter(tmp_path / "second")
     pipe.unload_lora_weights()
     assert all(torch.equal(p, base[name]) for name, p in pipe.unet.named_parameters())
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("adapter", [{"rank": 2}, {"rank": 2, "text_encoders": True}, {"method": "full"}])
+def test_pipeline_with_deleted_adapter_trains_like_a_new_one(adapter, tmp_path: Path):
+    used = build("sd-eps")
+    used.unet.add_adapter(LoraConfig(r=2, target_modules=["to_q", "conv1"]), adapter_name="old")
+    used.text_encoder.add_adapter(LoraConfig(r=2, target_modules=["q_proj", "fc1"]), adapter_name="old")
+    used.delete_adapters("old")
+    settings = {
+        "output": str(tmp_path),
+        "rounds": 1,
+        "sampling": {"samples_per_prompt": 2, "num_inference_steps": 1, "guidance_scale": 1.0},
+        "training": {"steps": 1, "learning_rate": 0.1},
+        "evaluation": {"seeds_per_prompt": 1, "max_final_seeds": 0, "other_prompts": []},
+        "adapter": adapter,
+        "tracker": "none",
+    }
+    weights = []
+    for name, pipe in {"used": used, "new": build("sd-eps")}.items():
+        result = raftdiff.align(pipe, ["a red circle"], redness, name=name, **settings)
+        assert result.notes == ()
+        weights.append(load_file(next(result.lora_path.rglob("*.safetensors"))))
+    torch.testing.assert_close(*weights)
+
+
+def test_lora_loads_into_pipeline_with_deleted_adapter(tmp_path: Path):
+    policy = DiffusionPolicy(build("sd-eps"), AdapterConfig(rank=2))
+    for parameter in policy.parameters():
+        parameter.data += 0.1
+    policy.export(tmp_path)
+    policy.pipeline.delete_adapters("raftdiff")
+    weights = []
+    for pipe in (policy.pipeline, build("sd-eps")):
+        raftdiff.load_lora(pipe, tmp_path)
+        weights.append(list(pipe.unet.parameters()))
+    torch.testing.assert_close(*weights)
 
 
 def build_with_safety_checker():

@@ -9,7 +9,7 @@ from pathlib import Path
 from threading import RLock
 
 import gradio as gr
-import torch
+from accelerate.utils.memory import clear_device_cache
 
 from raftdiff.app.arena.arena import Arena
 from raftdiff.app.arena.votes import VoteStore
@@ -128,8 +128,7 @@ class Workspace:
             self.device_queue = DeviceQueue()
             self._arena = None
             self.warnings = []
-            gc.collect()
-            torch.cuda.empty_cache()
+            clear_device_cache(garbage_collection=True)
 
     def make_room_for_training(self) -> None:
         """Unload the model if a run needs its GPU."""

@@ -24,6 +24,7 @@ from raftdiff.core.registry import ALGORITHMS
 from raftdiff.core.reward import DifferentiableReward
 from raftdiff.core.types import Sample
 from raftdiff.loop.rounds import run_rounds
+from raftdiff.planning import probe
 from raftdiff.planning.display import format_plan_details
 from raftdiff.planning.plan import PerformanceEstimate, Plan, StageWork
 from raftdiff.planning.probe import LONG_PROBE_STEPS, build_measured_plan
@@ -310,6 +311,15 @@ def test_served_teacher_is_probed(tmp_path):
         config = make_text_config(tmp_path, prompts={"source": ["a b c"]}, algorithm=algorithm)
         made = build_measured_plan(make_text_run(config))
     assert made.rounds[1].work["sample"].passes == 4 * (3 + 3)  # a prompt of 3 tokens, and 2 words with an end
+
+
+@pytest.mark.integration
+def test_probe_names_a_gpu_without_cuda(tmp_path, monkeypatch):
+    run = make_pipeline_run(make_tiny_config(tmp_path))
+    measurement = probe._measure_round(run, 0, 2)
+    monkeypatch.setattr(probe, "_measure_round", lambda *_: measurement)
+    monkeypatch.setattr(type(run.policy), "device", torch.device("mps"))
+    assert format_summary(build_measured_plan(run)).startswith("On this GPU (mps): about")
 
 
 @pytest.mark.integration

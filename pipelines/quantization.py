@@ -17,7 +17,7 @@ import transformers
 
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.commands import format_pip_install
-from raftdiff.core.errors import ConfigError, MissingExtraError
+from raftdiff.core.errors import ConfigError, MissingExtraError, UnsupportedDeviceError
 from raftdiff.pipelines.pipeline_utils import get_model_index_entries, read_model_index
 from raftdiff.runtime.memory import list_modules
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
@@ -43,12 +43,14 @@ def check_quantization(model: ModelConfig, device: torch.device | str) -> None:
         command = format_pip_install(f"raftdiff[{library}]")
         raise MissingExtraError(f"{setting} needs {library}; {command}")
     if model.quantization == "nf4" and device.type != "cuda":
-        raise ConfigError(f"{setting} needs an NVIDIA GPU, and this model is on {device.type}; set it to int8")
+        raise UnsupportedDeviceError(
+            f"{setting} needs an NVIDIA GPU, and this model is on {device.type}; set it to int8"
+        )
     if model.quantization == "fp8" and device.type == "mps":
-        raise ConfigError(f"{setting} is not available on {device.type}; set it to int8")
+        raise UnsupportedDeviceError(f"{setting} is not available on {device.type}; set it to int8")
     compiles_fp8 = model.quantization == "fp8" and model.compile and device.type == "cuda"
     if compiles_fp8 and torch.cuda.get_device_capability(device) < MIN_COMPILED_FP8_CAPABILITY:
-        raise ConfigError(
+        raise UnsupportedDeviceError(
             f"{setting} cannot be compiled for {torch.cuda.get_device_name(device)}, which has no fp8; set it to int8"
         )
 

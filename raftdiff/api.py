@@ -22,7 +22,7 @@ from raftdiff.core.errors import ConfigError, short_repr
 from raftdiff.core.registry import model_path
 from raftdiff.core.reward import Reward
 from raftdiff.data.prompts import PromptSource, serialize_source
-from raftdiff.loop.folder.new_run_advice import check_run_format
+from raftdiff.loop.folder.new_run_advice import check_run_format, explain_fixed_settings
 from raftdiff.loop.folder.resume import discard_run
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.planning.memory import fit_memory
@@ -173,7 +173,8 @@ def align(
         config = prepare_resume(config, allow_code=allow_code)
 
     restore = nullcontext() if pipeline is None else restore_pipeline(pipeline)
-    with restore, create_display(config) if progress else nullcontext() as display:
+    explain = nullcontext() if overwrite else explain_fixed_settings(config, has_user_objects=True)
+    with explain, restore, create_display(config) if progress else nullcontext() as display:
         if pipeline is not None and remove_policy_lora(pipeline):
             logger.info("removed the LoRA of an earlier run from the pipeline: each run starts from the base model")
         run = build(config, pipeline=pipeline, rewards=reward_objects, allow_code=allow_code, display=display)

@@ -7,7 +7,7 @@ from diffusers import ModelMixin, attention_backend
 from diffusers.models import attention_processor as processors
 
 from raftdiff.core.commands import format_pip_install
-from raftdiff.core.errors import ConfigError, MissingExtraError, truncate
+from raftdiff.core.errors import ConfigError, MissingExtraError, UnsupportedDeviceError, truncate
 from raftdiff.runtime import _compat
 from raftdiff.runtime.xformers_setup import prepare_xformers
 
@@ -32,7 +32,7 @@ def prepare_attention(backend: str, device: torch.device, dtype: torch.dtype) ->
         MissingExtraError: xformers is missing or broken.
     """
     if backend != "sdpa" and device.type != "cuda":
-        raise ConfigError(
+        raise UnsupportedDeviceError(
             f"model.attention: {backend} needs an NVIDIA GPU, and this model is on {device.type}; set it to sdpa"
         )
     if backend == "xformers":

@@ -15,10 +15,11 @@ from accelerate.utils import InitProcessGroupKwargs, get_int_from_env, parse_fla
 
 from raftdiff.config.loading import load_saved_config
 from raftdiff.config.schema import AutoDtype, Dtype, ModelConfig, RewardConfig, RunConfig
-from raftdiff.core.errors import ConfigError, RaftdiffError
+from raftdiff.core.errors import ConfigError, RaftdiffError, UnsupportedDeviceError
 from raftdiff.core.policy import Sampler
 from raftdiff.core.registry import REWARDS
 from raftdiff.core.reward import Reward
+from raftdiff.loop.folder.new_run_advice import advise_run_for_this_machine
 from raftdiff.runtime import _compat
 from raftdiff.runtime.precision import DTYPES, cpu_has_bf16, resolve_dtype
 
@@ -82,7 +83,7 @@ def _check_device(name: str, subject: str, remedy: str) -> torch.device:
         return torch.empty(0, device=name).device
     except (RuntimeError, AssertionError) as error:  # AssertionError: torch is built without CUDA
         reason = str(error).split("\n")[0]
-        raise ConfigError(f"{subject} cannot be used here ({reason}); {remedy}") from error
+        raise UnsupportedDeviceError(f"{subject} cannot be used here ({reason}); {remedy}") from error
 
 
 def get_reward_device(reward: RewardConfig) -> torch.device | None:
@@ -138,26 +139,41 @@ def resolve_device(config: RunConfig, accelerator: Accelerator, pipeline: object
             f"{subject} is a single device, but each process needs its own ({process_device} for this one): set "
             "model.device to auto, or move the pipeline to accelerate.Accelerator().device"
         )
-    precisions = {config.training.precision}
-    if pipeline is None:
-        precisions.add(config.model.dtype)
-    if device.type == "cpu" and "fp16" in precisions:
-        raise ConfigError(
+    _check_dtypes(config, device, pipeline)
+    return device
+
+
+def _check_dtypes(config: RunConfig, device: torch.device, pipeline: object) -> None:
+    """Reject fp16 on a CPU, and warn of a slow bf16. A run that resumes has the dtypes that it started with."""
+    model_dtype = config.model.dtype
+    precision = config.training.precision
+    if saved := _load_existing_config(config):
+        model_dtype = saved.model.dtype if model_dtype == "auto" else model_dtype
+        precision = saved.training.precision if precision == "auto" else precision
+    dtypes = {precision, model_dtype} if pipeline is None else {precision}
+
+    def warn(message: str) -> None:
+        if saved:
+            message += f". {advise_run_for_this_machine(config, has_user_objects=pipeline is not None)}"
+        logger.warning(message)
+
+    if device.type == "cpu" and "fp16" in dtypes:
+        raise UnsupportedDeviceError(
             "fp16 needs a GPU, but this model is on the CPU: set model.dtype and training.precision to bf16 or fp32"
         )
-    if device.type == "cpu" and "bf16" in precisions and not cpu_has_bf16():
-        logger.warning(
+    if device.type == "cpu" and "bf16" in dtypes and not cpu_has_bf16():
+        warn(
             "this CPU has no instructions for bf16, which makes the run many times slower: remove model.dtype and "
             "training.precision, or set them to fp32"
         )
     if resolve_dtype("auto", device) == "fp16":
-        model_dtype = config.model.dtype if pipeline is None else _get_pipeline_dtype(pipeline, "auto")
-        if "bf16" in (model_dtype, config.training.precision):
-            logger.warning(
+        if pipeline is not None:
+            dtypes.add(_get_pipeline_dtype(pipeline, "auto"))
+        if "bf16" in dtypes:
+            warn(
                 "this GPU only emulates bf16, which is slow and has no memory-efficient attention: remove model.dtype "
                 "and training.precision, or load your pipeline with dtype=torch.float16"
             )
-    return device
 
 
 def resolve_dtypes(
@@ -299,7 +315,7 @@ def build_offloading(
 
     if device.type != "cuda":
         if model.offload == "stages" and device.type != "cpu":
-            raise ConfigError(f"model.offload: stages needs an NVIDIA GPU, not {device.type}; remove it")
+            raise UnsupportedDeviceError(f"model.offload: stages needs an NVIDIA GPU, not {device.type}; remove it")
         return None
     if model.offload == "auto":
         weight_bytes = 0

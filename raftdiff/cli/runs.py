@@ -20,7 +20,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.core.registry import model_path
-from raftdiff.loop.folder.new_run_advice import check_run_format
+from raftdiff.loop.folder.new_run_advice import check_run_format, explain_fixed_settings
 from raftdiff.loop.folder.resume import check_unused
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.planning.memory import fit_memory
@@ -136,7 +136,7 @@ def _train_and_print(config: RunConfig, console: Console, *, allow_code: bool = 
                 display.log(line)
         display.log(f"loading {config.model.path} and its rewards")
 
-    with TerminalDisplay(console, config) as display:
+    with explain_fixed_settings(config), TerminalDisplay(console, config) as display:
         run = build(config, allow_code=allow_code, display=display, before_loading=log_estimate)
         result = run_rounds(fit_memory(run), resume=resume)
     console.print()

@@ -96,6 +96,10 @@ class ConfigError(RaftdiffError, ValueError):
     exit_code = 2
 
 
+class UnsupportedDeviceError(ConfigError):
+    """A setting needs a kind of device that this machine does not have."""
+
+
 class DeviceMemoryError(ConfigError, RuntimeError):
     """The device ran out of memory, and the batch cannot be made smaller."""
 

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 import torch
 import yaml
-from diffusers import DiffusionPipeline
+from diffusers import DiffusionPipeline, UNet2DConditionModel
 from PIL import Image
+from torch.nn.modules.module import register_module_forward_pre_hook
 
 import raftdiff
 from raftdiff.assembly.resolve import resolve
@@ -18,7 +19,7 @@ from raftdiff.assembly.resumed_config import prepare_resume
 from raftdiff.config.comparison import merge_settings
 from raftdiff.config.loading import load_config
 from raftdiff.config.recipes import DEFAULTS
-from raftdiff.core.errors import WeightsError
+from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.storage.metrics import read_metrics
 from support.cli import run_cli, run_cli_failing
 from support.references import RED, write_examples
@@ -172,3 +173,65 @@ def test_refusal_of_an_edited_file_gives_a_command(write_run_config, tmp_path):
     folder = train(write_run_config(prompts={"source": str(prompts)}, rewards=[{"name": f"{tmp_path}/mine.py:red"}]))
     prompts.write_text("a cat\na dog\na bird\n")
     assert read_metrics(run_advised_command(folder) / "metrics.jsonl")[1].requested == 6
+
+
+def copy_from_other_machine(finished_run: Path, folder: Path, **changes: object) -> Path:
+    """Copy a run, and give it the settings that another machine would have saved."""
+    shutil.copytree(finished_run, folder)
+    edit(folder, **changes)
+    return folder
+
+
+T4 = {"model": {"device": "auto", "dtype": "fp16"}, "training": {"precision": "fp16"}}
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="needs a machine without a GPU")
+@pytest.mark.parametrize(
+    "changes",
+    [T4, T4 | {"model": {"device": "cuda", "dtype": "fp16", "quantization": "nf4", "attention": "flash"}}],
+    ids=["fp16", "cuda"],
+)
+def test_first_error_on_another_machine_has_a_command_that_works(finished_run, tmp_path, changes):
+    folder = copy_from_other_machine(finished_run, tmp_path / "My Drive" / "first", **changes)
+    line = run_cli_failing("resume", folder)
+    run(*shlex.split(line.split("`")[-2])[1:], "--rounds=1")
+    config = load_config(folder.with_name("first-2") / "config.yaml")
+    assert config.adapter.init_from == str(folder / "lora")
+    assert (config.model.dtype, config.training.precision) == ("fp32", "fp32")
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="needs a machine without a GPU")
+def test_align_does_not_resume_fp16_on_a_cpu(finished_run, model, tmp_path):
+    copy_from_other_machine(finished_run, tmp_path / "first", **T4)
+    with pytest.raises(ConfigError, match=r"align\(\.\.\., name='first-2', adapter=\{'init_from'"):
+        raftdiff.align(model, ["a", "b"], "jpeg", output=tmp_path, name="first", resume=True)
+
+
+def test_other_dtype_continues_from_the_lora(finished_run, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr("raftdiff.assembly.devices.cpu_has_bf16", lambda: False)
+    folder = copy_from_other_machine(finished_run, tmp_path / "first", model={"dtype": "bf16"})
+    error = run_cli("resume", folder).err.splitlines()[-1]
+    assert f"--adapter.init_from={folder / 'lora'}" in error
+    assert "--model.dtype=bf16" in error
+    [warning] = [message for message in caplog.messages if "no instructions for bf16" in message]
+    assert f"--adapter.init_from={folder / 'lora'}" in warning
+    assert "--model.dtype=bf16" not in warning
+
+
+def test_out_of_memory_names_the_command_that_takes_its_advice(finished_run, tmp_path):
+    def run_out_of_memory(module: object, args: object) -> None:
+        if isinstance(module, UNet2DConditionModel) and torch.is_grad_enabled():
+            raise torch.OutOfMemoryError
+
+    folder = shutil.copytree(finished_run, tmp_path / "first")
+    with register_module_forward_pre_hook(run_out_of_memory):
+        error = run_cli("resume", folder, "--rounds=3").err.splitlines()[-1]
+    assert "model.dtype" in error
+    run(*shlex.split(error.split("`")[-2])[1:], "--sampling.num_inference_steps=1")
+    assert load_config(tmp_path / "first-2" / "config.yaml").adapter.init_from == str(folder / "lora")
+
+
+def test_printed_resume_command_works_with_spaces_in_the_path(finished_run, tmp_path):
+    folder = shutil.copytree(finished_run, tmp_path / "My Drive" / "Tom's runs" / "first")
+    line = run_cli_failing("train", folder / "given.yaml", "--output", folder.parent, "--name=first", code=1)
+    run(*shlex.split(line.split("`")[1])[1:])

@@ -10,14 +10,23 @@ from pathlib import Path
 from raftdiff.config.loading import has_earlier_format, load_checkpoint_config, load_given_config
 from raftdiff.config.overrides import read_run_config
 from raftdiff.config.paths import find_unused_name, list_working_directories, relocate_paths
-from raftdiff.config.schema import RunConfig
-from raftdiff.core.errors import ChangedRunError, ResumeError
+from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
+from raftdiff.core.errors import (
+    ChangedRunError,
+    DeviceMemoryError,
+    ResumeError,
+    SamplingError,
+    TrainingError,
+    UnsupportedDeviceError,
+)
 from raftdiff.core.layout import RunPaths
 from raftdiff.loop.run import Run
 from raftdiff.storage.files import read_meta, verify_manifest
 from raftdiff.storage.metrics import is_finished
 
 SHAPE_SETTINGS = {"method", "rank", "targets", "text_encoders"}  # of `adapter`; `init_from` cannot change them
+DEVICE_SETTINGS = ("device", "dtype", "quantization", "attention", "offload", "compile")  # of `model`
+DEVICE_OPTIONS = ("device", "dtype")  # of a reward
 
 
 def check_run_format(folder: Path, *, has_user_objects: bool = False) -> None:
@@ -58,6 +67,52 @@ def explain_new_run(run: Run) -> Iterator[None]:
         raise ChangedRunError(f"{error}. To {action} with the change, run `{command}`") from None
 
 
+@contextmanager
+def explain_fixed_settings(config: RunConfig, *, has_user_objects: bool = False) -> Iterator[None]:
+    """Context manager that adds the command for a new run to errors whose remedy a started run would reject."""
+    try:
+        yield
+    except UnsupportedDeviceError as error:
+        if not config.paths.has_run:
+            raise
+        advice = advise_run_for_this_machine(config, has_user_objects=has_user_objects)
+        raise UnsupportedDeviceError(f"{error}. {advice}") from error
+    except (DeviceMemoryError, SamplingError, TrainingError) as error:
+        if not config.paths.has_run:
+            raise
+        action, command = _describe_new_run(config, has_user_objects=has_user_objects)
+        raise type(error)(
+            f"{error}. A started run keeps its dtype, quantization, rewards and sizes. To change them and {action}, "
+            f"set them in `{command}`"
+        ) from error
+
+
+def advise_run_for_this_machine(config: RunConfig, *, has_user_objects: bool) -> str:
+    """Say how to continue a run of another machine, with the defaults of all settings that depend on the device."""
+
+    def reset(reward: RewardConfig) -> RewardConfig:
+        options = {name: value for name, value in reward.options.items() if name not in DEVICE_OPTIONS}
+        return reward.model_copy(update={"options": options})
+
+    model_defaults = {name: ModelConfig.model_fields[name].default for name in DEVICE_SETTINGS}
+    held_out_rewards = [reset(reward) for reward in config.evaluation.held_out_rewards]
+    changes = {
+        "model": config.model.model_copy(update=model_defaults),
+        "training": config.training.model_copy(update={"precision": "auto"}),
+        "rewards": [reset(reward) for reward in config.rewards],
+        "evaluation": config.evaluation.model_copy(update={"held_out_rewards": held_out_rewards}),
+    }
+    action, command = _describe_new_run(config.model_copy(update=changes), has_user_objects=has_user_objects)
+    return f"A started run keeps its dtype, quantization and rewards. To {action} on this machine, run `{command}`"
+
+
+def _describe_new_run(config: RunConfig, *, has_user_objects: bool) -> tuple[str, str]:
+    """Return what a new run on the same model would do, and the command that starts it."""
+    lora = None if config.adapter.method == "full" else _find_saved_lora(config.paths)
+    action = "continue from its LoRA" if lora else "start again"
+    return action, _format_command(config, lora, has_user_objects=has_user_objects)
+
+
 def _find_saved_lora(paths: RunPaths) -> Path | None:
     """Return the exported or else the newest LoRA that is intact."""
     candidates = [paths.lora] if is_finished(paths.folder) else []
@@ -69,12 +124,20 @@ def _find_lora_to_continue(run: Run) -> Path | None:
     """Return the saved LoRA, unless the change is to its shape or to what it started from."""
     paths = run.config.paths
     lora = _find_saved_lora(paths)
-    if lora is None or read_meta(lora)["fingerprint"] != run.policy.fingerprint():
+    if lora is None:
         return None
     adapter = run.config.adapter
     previous = load_checkpoint_config(paths) or run.config
+    if read_meta(lora)["fingerprint"] != run.policy.fingerprint() and not _differs_in_rounding(previous, run.config):
+        return None
     has_same_shape = adapter.model_dump(include=SHAPE_SETTINGS) == previous.adapter.model_dump(include=SHAPE_SETTINGS)
     return lora if has_same_shape and adapter.method != "full" else None
+
+
+def _differs_in_rounding(old: RunConfig, new: RunConfig) -> bool:
+    """Return whether two runs start from the same weights, in another dtype or quantization."""
+    has_same_start = old.model.base == new.model.base and old.adapter.init_from == new.adapter.init_from
+    return has_same_start and (old.model.dtype, old.model.quantization) != (new.model.dtype, new.model.quantization)
 
 
 def _format_command(config: RunConfig, lora: Path | None, *, has_user_objects: bool) -> str:

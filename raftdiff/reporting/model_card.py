@@ -73,21 +73,26 @@ def build_provenance(
 
 
 def _count_tags(triggers: Sequence[str], data: Sequence[Example], initial_tags: TagCounts) -> TagCounts:
-    """Add the tags of each subject's captions, in the form of kohya's trainers. The trigger comes first."""
+    """Add the tags of the subjects' captions, in the form of kohya's trainers.
+
+    All are in one folder, with the triggers first, because ComfyUI-Lora-Manager reads only the first folder.
+    """
+    inherited = sum((Counter(tags) for tags in initial_tags.values()), Counter[str]())
     all_captions = [example.sample.prompt.text for example in data] if triggers else []
-    known_tags = ", ".join(tag for tags in initial_tags.values() for tag in tags)
-    counts_by_folder = dict(initial_tags)
+    counts: Counter[str] = Counter()
+    for caption in all_captions:
+        if present := [trigger for trigger in triggers if has_trigger(caption, trigger)]:
+            counts.update(dict.fromkeys(split_tags(", ".join([*present, caption])), 1))
     for trigger in triggers:
-        captions = [caption for caption in all_captions if has_trigger(caption, trigger)]
-        if not captions and has_trigger(known_tags, trigger):
-            continue
-        counts: Counter[str] = Counter()
-        for caption in captions or [trigger]:
-            counts.update(dict.fromkeys([*split_tags(trigger), *split_tags(caption)], 1))
-        folder = f"1_{trigger}"
-        most_common = Counter(dict(counts.most_common(MAX_TAGS)))
-        counts_by_folder[folder] = dict(most_common + Counter(initial_tags.get(folder, {})))
-    return counts_by_folder
+        if not has_trigger(", ".join([*counts, *inherited]), trigger):
+            counts.update(split_tags(trigger))
+    trigger_tags = Counter({tag: counts[tag] for tag in split_tags(", ".join(triggers))})
+    most_common = Counter(dict(counts.most_common(MAX_TAGS * len(triggers))))
+    tags = (trigger_tags | most_common) + inherited
+    if not tags:
+        return {}
+    folder = next(iter(initial_tags)) if initial_tags else f"1_{triggers[0]}"
+    return {folder: dict(tags)}
 
 
 def build_modelspec(config: RunConfig, samples: Sequence[Sample]) -> dict[str, str]:
@@ -100,7 +105,12 @@ def build_modelspec(config: RunConfig, samples: Sequence[Sample]) -> dict[str, s
     description = f"Trained with raftdiff. Algorithm: {config.algorithm.name}."
     if config.trained_rewards:
         description += f" Rewards: {', '.join(config.trained_rewards)}."
-    entries = {"modelspec.title": config.name, "modelspec.description": description}
+    model = config.model.path
+    entries = {
+        "modelspec.title": config.name,
+        "modelspec.description": description,
+        "ss_sd_model_name": model if _is_hub_id(model) else Path(model).name,  # as rgthree's nodes read it
+    }
     sample = next((sample for sample in samples if sample.image is not None and not sample.invalid_reason), None)
     if sample is not None:
         height, width = sample.size

@@ -26,7 +26,7 @@ from raftdiff.core.commands import format_command
 from raftdiff.core.errors import ConfigError, ExportMismatchError, StorageError, WeightsError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.policy import LoraFormat
-from raftdiff.data.lora_headers import TAG_FREQUENCY
+from raftdiff.data.lora_headers import parse_tag_counts
 from raftdiff.reporting.model_card import (
     MODEL_CARD_FILE,
     PATH_PLACEHOLDER,
@@ -181,10 +181,7 @@ def _format_suffix(round: int | None, strength: float) -> str:
 
 def _build_header(config: RunConfig, lora: Path) -> dict[str, str]:
     """Describe the run, with the tags that its LoRA has, because the captions may be gone."""
-    header = build_provenance(config)
-    if tags := read_lora_header(lora).get(TAG_FREQUENCY):
-        header[TAG_FREQUENCY] = tags
-    return header
+    return build_provenance(config, initial_tags=parse_tag_counts(read_lora_header(lora)))
 
 
 def _write_kohya_file(saved: SavedRun, strength: float, target: Path, dtype: Dtype) -> None:

@@ -13,7 +13,7 @@ from raftdiff.pipelines.lora.files import find_lora_file
 from raftdiff.workflows.export import convert_for_comfyui
 from raftdiff.workflows.saved_run import SavedRun
 
-from .runs import RunFolder, RunIndex
+from .runs import RunFolder, RunIndex, get_by_name
 
 
 class Downloads:
@@ -23,12 +23,15 @@ class Downloads:
         self.runs = runs
         self.folder = folder
 
-    def respond(self, run: str, round: int | None = None, report: bool = False) -> Response:
-        """Return the report of a run, or its LoRA: that of a round, or else the exported one."""
+    def respond(self, run: str, round: int | None = None, report: bool = False, sidecar: str = "") -> Response:
+        """Return the report of a run, its sidecar with a suffix, or its LoRA: that of a round, or the exported one."""
         try:
             opened = self.runs.open(run)
             if report:
                 return _send_run_file(opened, opened.paths.report, f"{opened.path.name}-report.html")
+            if sidecar:
+                paths = {path.suffix: path for path in opened.result.sidecar_paths} if opened.result else {}
+                return _send_run_file(opened, get_by_name("sidecar", sidecar, paths), opened.path.name + sidecar)
             return self._send_lora(opened, round)
         except RaftdiffError as error:
             return PlainTextResponse(str(error), 404)

@@ -85,6 +85,11 @@ class SampleView:
     text: str | None = None
 
 
+def find_preview_sample(samples: Sequence[Sample]) -> Sample | None:
+    """Return the first valid sample that has an image, which represents a LoRA."""
+    return next((sample for sample in samples if sample.image is not None and not sample.invalid_reason), None)
+
+
 def make_thumbnail(sample: Sample) -> Image.Image:
     """Load the image of a sample for display.
 

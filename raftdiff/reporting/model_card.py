@@ -26,7 +26,7 @@ from raftdiff.core.types import Example, Sample
 from raftdiff.data.lora_headers import TAG_FREQUENCY, TagCounts
 from raftdiff.data.triggers import has_trigger, split_tags
 
-from .images import make_pair_grid, make_thumbnail, pair_samples
+from .images import find_preview_sample, make_pair_grid, make_thumbnail, pair_samples
 from .pages import TEMPLATES, create_environment
 from .report import redact_settings
 from .result import Result
@@ -111,8 +111,7 @@ def build_modelspec(config: RunConfig, samples: Sequence[Sample]) -> dict[str, s
         "modelspec.description": description,
         "ss_sd_model_name": model if _is_hub_id(model) else Path(model).name,  # as rgthree's nodes read it
     }
-    sample = next((sample for sample in samples if sample.image is not None and not sample.invalid_reason), None)
-    if sample is not None:
+    if sample := find_preview_sample(samples):
         height, width = sample.size
         thumbnail = make_thumbnail(sample)
         thumbnail.thumbnail(THUMBNAIL_SIZE)

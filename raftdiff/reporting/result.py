@@ -29,6 +29,7 @@ from .charts import build_held_out_curves, draw_chart
 from .formatting import format_interval
 from .images import make_pair_grid, pair_samples, view_pair
 from .pages import render_page
+from .sidecars import list_sidecars
 from .tables import MetricRow, build_metric_rows
 from .usage import describe_usage
 
@@ -102,6 +103,11 @@ class Result:
     def report_path(self) -> Path:
         """The report, one HTML file."""
         return RunPaths(self.folder).report
+
+    @property
+    def sidecar_paths(self) -> list[Path]:
+        """The files that LoRA browsers read beside `comfyui_path`: its preview (.png) and its triggers (.json)."""
+        return list_sidecars(self.comfyui_path) if self.comfyui_path else []
 
     @property
     def usage(self) -> list[str]:

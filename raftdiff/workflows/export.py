@@ -26,6 +26,7 @@ from raftdiff.core.commands import format_command
 from raftdiff.core.errors import ConfigError, ExportMismatchError, StorageError, WeightsError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.policy import LoraFormat
+from raftdiff.core.types import Sample
 from raftdiff.data.lora_headers import parse_tag_counts
 from raftdiff.reporting.model_card import (
     MODEL_CARD_FILE,
@@ -36,6 +37,7 @@ from raftdiff.reporting.model_card import (
     format_mismatch_warning,
     format_skipped_layers,
 )
+from raftdiff.reporting.sidecars import write_sidecars
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.memory import list_modules
 from raftdiff.runtime.precision import DTYPES
@@ -88,7 +90,8 @@ def export_lora(
 
     Args:
         run: the run folder, or its configuration.
-        format: `diffusers` for a folder with a model card, or `kohya` for a single file for ComfyUI and the web UIs.
+        format: `diffusers` for a folder with a model card, or `kohya` for a single file for ComfyUI and the web UIs,
+            with a .png and a .json for LoRA browsers beside it.
         dtype: precision of the weights: `fp32`, `bf16` or `fp16`.
         output: the folder or file to write. Defaults to one in the run folder.
         round: the round whose LoRA to use, from 1. Defaults to the one that the run exports.
@@ -158,7 +161,7 @@ def convert_for_comfyui(run: RunLike, output: Path, *, round: int | None = None)
         raise ConfigError(f"a DoRA can only be converted with the weights of its model: run `{command}`")
     pipeline = build_meta_pipeline(config.model)
     state = read_lora(lora, pipeline)
-    header = read_lora_header(lora) | _build_saved_modelspec(config, lora)
+    header = read_lora_header(lora) | build_modelspec(config, _list_saved_samples(config, lora))
     header.pop(LORA_ADAPTER_METADATA_KEY, None)  # it has diffusers' layer names
     with publish_safetensors(output) as staged:
         skipped_layers = save_kohya(staged, pipeline, state, header, COMFYUI_DTYPE)
@@ -166,11 +169,11 @@ def convert_for_comfyui(run: RunLike, output: Path, *, round: int | None = None)
         logger.warning(format_skipped_layers(output, skipped_layers))
 
 
-def _build_saved_modelspec(config: RunConfig, lora: Path) -> dict[str, str]:
-    """Call `build_modelspec` with the held-out samples of a LoRA's round."""
+def _list_saved_samples(config: RunConfig, lora: Path) -> list[Sample]:
+    """List the held-out samples of a LoRA's round."""
     base_evaluation = read_finished_reports(config.folder)[0].evaluations[0]
     store = open_evaluation_store(config.folder, base_evaluation.guidance_scale)
-    return build_modelspec(config, store.list_samples(read_meta(lora)["round"]))
+    return store.list_samples(read_meta(lora)["round"])
 
 
 def _format_suffix(round: int | None, strength: float) -> str:
@@ -185,19 +188,21 @@ def _build_header(config: RunConfig, lora: Path) -> dict[str, str]:
 
 
 def _write_kohya_file(saved: SavedRun, strength: float, target: Path, dtype: Dtype) -> None:
-    """Write a LoRA as one file."""
+    """Write a LoRA as one file, with its preview and triggers beside it."""
     if target.suffix != ".safetensors":
         raise ConfigError(f"output {target}: kohya is a single file; give a name that ends in .safetensors")
     config = saved.config
     lora = saved.find_lora()
     policy = _load_policy(saved, lora, strength)
-    metadata = _build_header(config, lora) | _build_saved_modelspec(config, lora)
+    samples = _list_saved_samples(config, lora)
+    metadata = _build_header(config, lora) | build_modelspec(config, samples)
     with TemporaryDirectory() as scratch, wrap_os_errors(Path(scratch)):
         file = Path(scratch) / target.name
         with _warn_on_mismatch(target):
             policy.export(file, metadata, format="kohya", dtype=dtype)
         sort_header(file)
         write_file(target, file.read_bytes())
+    write_sidecars(target, config, samples)
     if config.adapter.method == "dora":
         logger.warning(
             "%s is a DoRA for ComfyUI, and other programs apply its magnitudes differently: use %s in diffusers, "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from pathlib import Path
 from typing import Any
@@ -9,16 +10,21 @@ from typing import Any
 import pytest
 import torch
 from diffusers import ModelMixin
+from PIL import Image
 
 import raftdiff
 from raftdiff.assembly.build import build
 from raftdiff.config.overrides import read_run_config
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.layout import RunPaths
+from raftdiff.data.images import to_tensor
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.pipelines.lora.files import find_lora_file
+from raftdiff.pipelines.lora.files import find_lora_file, read_header
 from raftdiff.pipelines.lora.read import read_lora
 from raftdiff.reporting.result import Result
+from raftdiff.reporting.sidecars import SIGNATURE
+from raftdiff.storage.sample_shards import read_tensors
+from raftdiff.storage.samples import open_evaluation_store
 from raftdiff.verdict.faults import Rank
 from raftdiff.workflows.export import convert_for_comfyui
 from support.cli import run_cli
@@ -53,6 +59,27 @@ def test_run_writes_its_lora(result):
     assert_same_lora(result.comfyui_path, result.lora_path)
 
 
+def test_preview_and_trigger_are_beside_each_file(result, tmp_path):
+    exported = raftdiff.export_lora(result.folder, format="kohya", output=tmp_path / "v1.5.safetensors")
+    [sample] = read_tensors(open_evaluation_store(result.folder, 1.0).list_samples(1)[:1])
+    for stem in (result.folder / "run", tmp_path / "v1.5"):
+        assert json.loads(Path(f"{stem}.json").read_bytes())["activation text"] == "sks"
+        with Image.open(f"{stem}.png") as preview:
+            assert torch.equal(to_tensor(preview), sample.image)
+    for file in (result.comfyui_path, exported):
+        assert read_header(file)["ss_sd_model_name"] == "base"
+
+
+def test_export_replaces_only_its_own_sidecars(result, tmp_path, caplog):
+    (tmp_path / "mine.json").write_text(json.dumps({"activation text": "old", **SIGNATURE}))
+    Image.new("RGB", (3, 3)).save(tmp_path / "mine.png")
+    photo = (tmp_path / "mine.png").read_bytes()
+    raftdiff.export_lora(result.folder, format="kohya", output=tmp_path / "mine.safetensors")
+    assert json.loads((tmp_path / "mine.json").read_bytes())["activation text"] == "sks"
+    assert (tmp_path / "mine.png").read_bytes() == photo
+    assert "mine.png is kept" in caplog.text
+
+
 def test_run_folder_stands_for_the_unrounded_lora(result):
     assert find_lora_file(result.folder) == result.lora_path / ADAPTER_FILE
 
@@ -76,6 +103,8 @@ def test_file_follows_the_exported_round_and_the_name(renamed, monkeypatch, best
     assert run_cli("resume", renamed.folder, "--rounds", 2).code == 0
     assert renamed.list_saved_rounds() == [1, 2]
     assert list(renamed.folder.glob("*.safetensors")) == [renamed.comfyui_lora]
+    assert not list(renamed.folder.glob("run.*"))
+    assert {path.suffix for path in renamed.folder.glob("renamed.*")} == {".safetensors", ".png", ".json"}
     assert_same_lora(renamed.comfyui_lora, renamed.round_lora(best_round))
 
 

@@ -35,6 +35,7 @@ from raftdiff.reporting.model_card import (
     write_model_card,
 )
 from raftdiff.reporting.result import Result
+from raftdiff.reporting.sidecars import remove_sidecars, write_sidecars
 from raftdiff.reporting.tracking import Tracker
 from raftdiff.runtime.batches import group_indices
 from raftdiff.runtime.cost_tracker import count_training_passes
@@ -353,7 +354,8 @@ def _export_for_comfyui(session: Session, round: int, warn: Callable[[str], None
     written = None
     with _log_write_errors("the file for ComfyUI", warn):
         metadata = build_provenance(run.config, run.data, run.initial_tags)
-        metadata |= build_modelspec(run.config, session.open_evaluation_store().list_samples(round))
+        samples = session.open_evaluation_store().list_samples(round)
+        metadata |= build_modelspec(run.config, samples)
         with publish_safetensors(target) as staged:
             skipped_layers = run.policy.save_for_comfyui(staged, metadata)
         written = target
@@ -361,7 +363,11 @@ def _export_for_comfyui(session: Session, round: int, warn: Callable[[str], None
             warn(format_skipped_layers(target, skipped_layers))
     # After a failure, or in a renamed run folder, the file of an earlier round would pass for the result.
     if previous and not (written and previous.samefile(written)):
+        remove_sidecars(previous)
         remove(previous)
+    if written:
+        with _log_write_errors("the preview and the trigger file for LoRA browsers", warn):
+            write_sidecars(written, run.config, samples)
     return written
 
 

@@ -7,7 +7,7 @@ import time
 import gradio as gr
 
 from raftdiff.app.runs import RunFolder, get_by_name, get_mtime
-from raftdiff.app.security import DOWNLOAD
+from raftdiff.app.security import DOWNLOAD_URL
 from raftdiff.app.training.templates import get_goal
 from raftdiff.app.workspace import Workspace
 from raftdiff.core.errors import ConfigError
@@ -120,7 +120,7 @@ class LoraTab:
             has_votes=run and get_goal(run.config) == "votes",
             is_tested=blind_test and run and run.result and blind_test.round == run.result.verdict.round,
             can_train=self.workspace.config.can_train and self.queue.accepts_name(name),
-            download=DOWNLOAD,
+            download=DOWNLOAD_URL,
         )
 
     def _on_click(self, event: gr.EventData) -> tuple[str, str]:
@@ -171,5 +171,5 @@ def render_details(run: RunFolder, is_training: bool) -> str:
         vote_reward=describe_vote_model(run.paths.reward) if run.paths.reward.exists() else "",
         charts=draw_charts(run.reports, run.config.trained_rewards) if run.rounds_done else [],
         costs=sum_stage_costs(run.reports),
-        download=DOWNLOAD,
+        download=DOWNLOAD_URL,
     )

@@ -35,6 +35,7 @@ from raftdiff.config.loading import dump_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.data.user_data import load_images
 from support.data import make_data_config
+from support.proxy import serve_proxy
 from support.references import TOY_REFERENCE_REWARDS, save_tiny_dino
 from support.timeouts import HANG_TIMEOUT_S
 from support.tiny_app import (
@@ -97,7 +98,7 @@ def visit(browser) -> Iterator[Any]:
     problems: list[str] = []
     contexts = []
 
-    def open_page(url: str, viewport: dict[str, int] = WIDE, scheme: str = "light") -> Any:
+    def open_page(url: str, viewport: dict[str, int] = WIDE, scheme: str = "light", login: str = "") -> Any:
         context = browser.new_context(viewport=viewport, color_scheme=scheme, accept_downloads=True)
         contexts.append(context)
         page = context.new_page()
@@ -112,6 +113,12 @@ def visit(browser) -> Iterator[Any]:
             if message.type in ("error", "warning") and not EXPECTED_MESSAGES.match(message.text):
                 problems.append(f"{message.type}: {message.text}")
 
+        if login:  # until then, Gradio's own requests fail
+            page.goto(url)
+            for field, value in zip(("text", "password"), login.split(":"), strict=True):
+                page.fill(f"input[type={field}]", value)
+            page.get_by_role("button", name="Login").click()
+            page.wait_for_selector("body[data-tab]")
         page.on("console", logged)
         page.on("pageerror", lambda error: problems.append(f"script: {error}"))
         page.on("request", requested)
@@ -478,6 +485,50 @@ def test_reward_leads_to_a_file_in_three_clicks(runs, open_empty_app, no_estimat
     expand_section(page, "#rd-mix")
     set_number(page, "#rd-weight-0", "0.5")
     expect(page).to_have_url(re.compile("mix=0.5%3Amine"))
+
+
+@pytest.mark.parametrize("strips_prefix", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_journey_stays_under_the_prefix_of_a_proxy(runs, visit, no_estimate, monkeypatch, tmp_path, strips_prefix):
+    login = "someone:long-enough"
+    monkeypatch.setenv("RAFTDIFF_APP_LOGIN", login)
+    monkeypatch.setenv("GRADIO_ROOT_PATH", "/proxy/app")
+    port = find_free_port()
+    settings = {"base": str(runs.parent / "model"), "allow_hosts": [f"127.0.0.1:{port}"], "allow_training": True}
+    with (
+        serve_app(runs, **settings) as target,
+        serve_proxy(port, urlsplit(target).netloc, "/proxy/app", strips_prefix=strips_prefix) as url,
+        visit(f"{url}?tab=lora&run=first", login=login) as page,
+    ):
+
+        def download(link: Any) -> tuple[str, bytes]:
+            with page.expect_download() as event:
+                link.click()
+            return event.value.suggested_filename, event.value.path().read_bytes()
+
+        for label, name, file in [
+            ("Download", "first.safetensors", "first.safetensors"),
+            ("Report", "first-report.html", "report.html"),
+            ("Preview (.png)", "first.png", "first.png"),
+            ("Trigger (.json)", "first.json", "first.json"),
+        ]:
+            link = page.get_by_role("link", name=label, exact=True)
+            assert download(link) == (name, (runs / "first" / file).read_bytes())
+        assert download(page.get_by_role("link", name="Round 1"))[0] == "first-round-1.safetensors"
+
+        page.click("#rd-try")
+        page.wait_for_selector("#rd-compare-status .done")
+        assert read_columns(page) == ["base", "first"]
+        assert page.url.startswith(url)
+        assert zipfile.is_zipfile(io.BytesIO(download(page.locator("#rd-archive"))[1]))
+
+        open_tab(page, "New LoRA")
+        page.get_by_role("radio", name="My photos").click()
+        for color in ("red", "blue"):
+            Image.new("RGB", (36, 64), color).save(tmp_path / f"{color}.png")
+        page.locator("#rd-liked input[type=file]").set_input_files(sorted(tmp_path.glob("*.png")))
+        expect(page.locator("#rd-photos img")).to_have_count(2)
+        links = page.eval_on_selector_all("a[href]", "links => links.map(link => link.href)")
+        assert [link for link in links if not link.startswith(url)] == []
 
 
 def test_photos_lead_to_a_file(runs, open_empty_app, no_estimate, tmp_path):

@@ -68,7 +68,7 @@ class NoiseSchedule:
     Attributes:
         steps: the number of training timesteps.
         prediction: the scheduler's `prediction_type`.
-        flow: whether the model is a flow-matching model.
+        is_flow_matching: whether the model is a flow-matching model.
         shift: the constant timestep shift of flow matching; 1 for none.
         has_dynamic_shift: whether the pipeline computes the shift from the image size instead.
         forward: a `DDPMScheduler` with the schedule. Not set for flow matching.

@@ -9,6 +9,7 @@ import math
 from argparse import SUPPRESS, ArgumentParser, ArgumentTypeError, BooleanOptionalAction
 from os.path import expanduser
 from pathlib import Path
+from typing import get_args
 
 DEMOS = {"image": "demo", "edit": "demo-edit", "text": "demo-text"}  # the preset of each task of `raftdiff demo`
 PUBLIC_DEMOS = ("photos", "bias")  # comparisons on a public model, in presets/demos/
@@ -283,7 +284,8 @@ def add_preference_options(parser: ArgumentParser) -> None:
         option = f"--{name.replace('_', '-')}"
         description = f"{field.description} (default: {field.default})"
         if field.default is None:
-            train.add_argument(option, help=field.description)
+            value_type, _ = get_args(field.annotation)
+            train.add_argument(option, type=value_type, help=field.description)
         elif field.annotation is bool:
             train.add_argument(option, action=BooleanOptionalAction, default=field.default, help=description)
         else:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pydantic import Field
+
 from raftdiff.config.schema import BaseConfig
 from raftdiff.core.errors import ConfigError
 
@@ -19,14 +21,15 @@ class PreferenceTrainingConfig(BaseConfig):
     """Images: the name of the CLIP weights in open_clip, such as openai."""
     hidden: int = 64
     """Images: width of the hidden layer on top of CLIP."""
-    lora_rank: int = 0
-    """Texts: rank of a LoRA on all linear layers, which is merged after training. 0 trains all weights."""
-    epochs: int = 0
-    """Number of passes over the labels. 0 means 30 for images, and 1 for texts."""
-    learning_rate: float = 0.0
-    """Learning rate of AdamW. 0 means 1e-3 for images, and 1e-4 for texts."""
-    batch_size: int = 0
-    """Number of pairs in a training step. 0 means 64 for images, and 16 for texts."""
+    lora_rank: int | None = Field(default=None, gt=0)
+    """Texts: rank of a LoRA on all linear layers, which is merged after training. By default, all weights are
+    trained."""
+    epochs: int | None = Field(default=None, gt=0)
+    """Number of passes over the labels. The default is 30 for images, and 1 for texts."""
+    learning_rate: float | None = Field(default=None, gt=0)
+    """Learning rate of AdamW. The default is 1e-3 for images, and 1e-4 for texts."""
+    batch_size: int | None = Field(default=None, gt=0)
+    """Number of pairs in a training step. The default is 64 for images, and 16 for texts."""
     weight_decay: float = 1e-2
     """Weight decay of AdamW."""
     margins: bool = True
@@ -40,7 +43,7 @@ class PreferenceTrainingConfig(BaseConfig):
         """Fill in the defaults that depend on the modality.
 
         Returns:
-            A copy in which `epochs`, `learning_rate` and `batch_size` have their defaults if they were 0.
+            A copy in which `epochs`, `learning_rate` and `batch_size` have their defaults if they were None.
 
         Raises:
             ConfigError: the modality is `text` and `model` is not set.
@@ -48,5 +51,5 @@ class PreferenceTrainingConfig(BaseConfig):
         if modality == "text" and self.model is None:
             raise ConfigError("a preference model of texts starts from a language model: choose one with --model")
         defaults = _IMAGE_DEFAULTS if modality == "image" else _TEXT_DEFAULTS
-        updates = {name: value for name, value in defaults.items() if not getattr(self, name)}
+        updates = {name: value for name, value in defaults.items() if getattr(self, name) is None}
         return self.model_copy(update=updates)

@@ -156,7 +156,7 @@ class _UntrainedRewardModel(RewardModel):
 
 def _train_text_model(train: Sequence[Preference], config: PreferenceTrainingConfig, device: str) -> _TrainedModel:
     """Fine-tune a language model with a scalar head."""
-    assert config.model is not None
+    assert config.model is not None and config.batch_size is not None
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(config.seed)  # for the initial weights of the head and the LoRA
         reward = _UntrainedRewardModel(config.model, device=device, batch_size=config.batch_size)
@@ -205,6 +205,7 @@ def optimize(
     Raises:
         TrainingError: the loss is not finite.
     """
+    assert config.epochs and config.learning_rate and config.batch_size
     optimizer = torch.optim.AdamW(parameters, lr=config.learning_rate, weight_decay=config.weight_decay)
     generator = torch.Generator().manual_seed(config.seed)
     batches = []

@@ -343,7 +343,7 @@ def make_text_preferences() -> list[Preference]:
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("lora_rank", [0, 4])
+@pytest.mark.parametrize("lora_rank", [None, 4])
 def test_llm_preference_model_learns_and_loads_as_reward(language_model, tmp_path, lora_rank):
     fit = PreferenceTrainingConfig(
         model=str(language_model), lora_rank=lora_rank, epochs=8, learning_rate=0.02, batch_size=8

@@ -112,6 +112,39 @@ def _add_style(encoder: ImageEncoder, device: str, dtype: Dtype) -> ImageEncoder
     return ContentStyleEncoder(encoder, device=device, dtype=dtype)
 
 
+class _VoteModel:
+    """A head on the embedding of the image alone. The head stays on the CPU."""
+
+    def __init__(self, folder: Path, encoder: ImageEncoder, batch_size: int) -> None:
+        self.models = encoder.models
+        self._encoder = encoder
+        self._head = _load_head(folder, encoder.width)
+        self._batch_size = batch_size
+
+    def score(self, samples: Sequence[Sample]) -> torch.Tensor:
+        return self._head(self._encoder(samples, self._batch_size))
+
+    def score_with_gradients(self, images: torch.Tensor, prompts: Sequence[str]) -> torch.Tensor:
+        return self._head(self._encoder.embed(images).cpu())
+
+
+class _ClipModel:
+    """A head on the CLIP embeddings of the image and its prompt. The head stays on the CPU."""
+
+    def __init__(self, folder: Path, encoder: ClipEncoder, batch_size: int) -> None:
+        self.models = encoder.models
+        self._encoder = encoder
+        self._head = _load_head(folder, 2 * encoder.width)
+        self._batch_size = batch_size
+
+    def score(self, samples: Sequence[Sample]) -> torch.Tensor:
+        return self._head(compute_features(self._encoder, samples, self._batch_size))
+
+    def score_with_gradients(self, images: torch.Tensor, prompts: Sequence[str]) -> torch.Tensor:
+        image_BD = self._encoder.embed(images).cpu()
+        return self._head(_combine_embeddings(image_BD, self._encoder.text_features(prompts)))
+
+
 class PreferenceReward(DifferentiableReward):
     """Your votes, or a judge's preference under one principle, as predicted by a trained preference model.
 
@@ -148,23 +181,19 @@ class PreferenceReward(DifferentiableReward):
         self.modality: Modality = self.meta["principle"]["modality"]
         self.name = self.meta["principle"]["name"]
         self.weights_from = str(folder)
-        self._batch_size = batch_size
-        self._text_encoder: ClipEncoder | None = None
+        self._model: _VoteModel | _ClipModel | RewardModel
         if "votes" in self.meta:
-            self._encoder = load_vote_encoder(str(model or self.meta["encoder"]["model"]), device=device, dtype=dtype)
-            self._head = _load_head(folder, self._encoder.width)
-            self.models = self._encoder.models
+            encoder = load_vote_encoder(str(model or self.meta["encoder"]["model"]), device=device, dtype=dtype)
+            self._model = _VoteModel(folder, encoder, batch_size)
             self.weights_from = f"{self.meta['votes']} votes ({self.meta['fingerprint']})"  # the same for its copies
         elif model is not None:
             raise ConfigError(f"the option `model` is for models of votes, and {folder} is none; remove it")
         elif self.modality == "image":
-            self._text_encoder = load_clip_encoder(**self.meta["encoder"], device=device, dtype=dtype)
-            self._encoder = self._text_encoder
-            self._head = _load_head(folder, 2 * self._encoder.width)
-            self.models = self._encoder.models
+            clip = load_clip_encoder(**self.meta["encoder"], device=device, dtype=dtype)
+            self._model = _ClipModel(folder, clip, batch_size)
         else:
-            self._text_model = RewardModel(folder, device=device, dtype=dtype, batch_size=batch_size)
-            self.models = self._text_model.models
+            self._model = RewardModel(folder, device=device, dtype=dtype, batch_size=batch_size)
+        self.models = self._model.models
 
     @classmethod
     def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
@@ -174,20 +203,13 @@ class PreferenceReward(DifferentiableReward):
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score each sample, in nats. See `Reward.score`."""
-        if self._text_encoder is not None:
-            raw_B = self._head(compute_features(self._text_encoder, samples, self._batch_size))
-        elif self.modality == "image":
-            raw_B = self._head(self._encoder(samples, self._batch_size))
-        else:
-            raw_B = self._text_model.score(samples)
-        return self._calibrate(raw_B)
+        return self._calibrate(self._model.score(samples))
 
     def score_with_gradients(self, images: torch.Tensor, prompts: Sequence[str]) -> torch.Tensor:
         """Score images with gradients. See `DifferentiableReward.score_with_gradients`."""
-        feature_BD = self._encoder.embed(images).cpu()  # the head is on the CPU
-        if self._text_encoder is not None:
-            feature_BD = _combine_embeddings(feature_BD, self._text_encoder.text_features(prompts))
-        return self._calibrate(self._head(feature_BD))
+        if isinstance(self._model, RewardModel):
+            raise ConfigError(f"the preference model {self.name} scores texts, so it has no gradients for images")
+        return self._calibrate(self._model.score_with_gradients(images, prompts))
 
     def _calibrate(self, raw_B: torch.Tensor) -> torch.Tensor:
         return self.meta["scale"] * (raw_B - self.meta["mean"])

@@ -124,41 +124,46 @@ def load_app_state(
     for file in files:
         loras.append(deduplicate_name(file, [lora.name for lora in loras]))
 
-    # Runs that were trained on votes have only a part of the arena's prompts, and some have no rewards.
-    scored_configs = [run.config for run in source_runs[:MAX_LORAS] if run.config.rewards]
-    vote_configs = [run_config for run_config in scored_configs if run_config.vote_reward]
-    run_configs = [run_config for run_config in scored_configs if not run_config.vote_reward]
-    if not run_configs and model.path == DEFAULT_MODEL:
-        run_configs = [load_preset("demo")]
-    elif not run_configs and template and model.path in MODELS.names():  # toy models understand only their own prompts
-        run_configs = [template]
-    prompts = _choose_prompts(config.prompts, run_configs, model, warnings)
-    rewards = _build_rewards(config.rewards, [*run_configs, *vote_configs], device, warnings)
-    trained_rewards = config.rewards or [reward for run_config in run_configs for reward in run_config.rewards]
-    weights = {reward.reported_name: reward.weight for reward in reversed(trained_rewards)}  # the newest run decides
+    run_configs = [run.config for run in source_runs[:MAX_LORAS]]
+    task_configs = _list_task_configs(run_configs, model, template)
+    prompts = _choose_prompts(config.prompts, task_configs, model, warnings)
+    vote_runs = [run for run in run_configs if run.rewards and run.vote_reward]
+    rewards = _build_rewards(config.rewards, [*task_configs, *vote_runs], device, warnings)
 
-    default_configs = [run.config for run in source_runs] or ([template] if template else run_configs)
+    sampling_source = next((source for source in (*run_configs, template, *task_configs) if source), None)
     defaults = ComparisonSettings(
         prompts=(prompts[0].text[:1000],),
         seeds=(0, 1),
         loras=tuple(lora.name for lora in loras[:3]),
-        **asdict(get_image_settings(default_configs[0]) if default_configs else ImageSettings()),
+        **asdict(get_image_settings(sampling_source) if sampling_source else ImageSettings()),
     )
-    saved_runs = [
-        SavedRun(config=run.config)
-        for run in source_runs[:MAX_LORAS]
-        if _is_same_path(run.config.model.path, model.path)
-    ]
     return AppState(
         model=model,
         loras=loras,
         rewards=rewards,
         prompts=prompts,
         defaults=defaults,
-        penalties=[name for name, weight in weights.items() if weight < 0],
-        runs=saved_runs,
+        penalties=_list_penalties(config.rewards, task_configs),
+        runs=[SavedRun(config=run) for run in run_configs if _is_same_path(run.model.path, model.path)],
         warnings=warnings,
     )
+
+
+def _list_task_configs(runs: Sequence[RunConfig], model: ModelConfig, template: RunConfig | None) -> list[RunConfig]:
+    """List the configurations that provide the arena's prompts and rewards: the runs', or else a toy model's own."""
+    # Runs that were trained on votes have only a part of the arena's prompts, and some runs have no rewards.
+    if configs := [run for run in runs if run.rewards and not run.vote_reward]:
+        return configs
+    if model.path == DEFAULT_MODEL:
+        return [load_preset("demo")]
+    return [template] if template and model.path in MODELS.names() else []
+
+
+def _list_penalties(requested: Sequence[RewardConfig], run_configs: Sequence[RunConfig]) -> list[str]:
+    """List the names of the requested rewards, or else of those of the runs, that have a negative weight."""
+    rewards = requested or [reward for run_config in run_configs for reward in run_config.rewards]
+    weights = {reward.reported_name: reward.weight for reward in reversed(rewards)}  # the newest run decides
+    return [name for name, weight in weights.items() if weight < 0]
 
 
 def _choose_model(path: str | None, runs: Sequence[RunFolder]) -> ModelConfig:

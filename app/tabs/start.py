@@ -19,6 +19,7 @@ from raftdiff.app.training.form import (
     JUDGE,
     NO_TRIGGER,
     RECOMMENDED,
+    read_algorithm,
     read_photos,
     read_prompts,
     read_rewards,
@@ -63,7 +64,6 @@ REWARDS = [
     ('Legible text\nOCR looks for what your prompts put in "quotes".', "ocr"),
     ("My own principle\nA vision-language model judges by your words.", JUDGE),
 ]
-REWARDS_WITHOUT_GRADIENT = ("ocr", JUDGE)
 SETTINGS = {
     "rounds": "Rounds",
     "prompts.per_round": "Prompts per round",
@@ -234,11 +234,7 @@ class StartTab:
             overrides |= read_photos(template, folders, form[self.trigger].strip())
         available = self.templates.list_rewards(template.model)
         overrides |= read_rewards(template, available, reward, form[self.principle], form[self.weights])
-        if form[self.algorithm] not in (RECOMMENDED, template.algorithm.name):
-            overrides["algorithm"] = {"name": form[self.algorithm]}
-        lacks_gradient = template.algorithm.name == "reward-gradient" and reward in REWARDS_WITHOUT_GRADIENT
-        if form[self.algorithm] == RECOMMENDED and lacks_gradient:
-            overrides["algorithm"] = {"name": "raft"}
+        overrides |= read_algorithm(template, form[self.algorithm], reward)
         name = form[self.name].strip() or self.workspace.queue.make_unique_name(template.name)
         try:
             return self.templates.derive_run(template, name, overrides)

@@ -14,6 +14,7 @@ from raftdiff.core.errors import ConfigError
 NO_TRIGGER = "(no trigger)"  # an empty field leaves the trigger open
 RECOMMENDED = "recommended"  # the rewards of the template
 JUDGE = "vqa-score"
+REWARDS_WITHOUT_GRADIENT = ("ocr", JUDGE)
 JUDGE_MODEL = "Qwen/Qwen2.5-VL-3B-Instruct"
 JUDGE_QUESTION = 'This image was made for "{{prompt}}". Is this true of it: {principle}? Please answer yes or no.'
 
@@ -61,6 +62,14 @@ def read_rewards(
         rewards[name] = reward | {"weight": weight or reward["weight"]}
     judges = [judge for judge in template.evaluation.held_out_rewards if judge.reported_name not in rewards]
     return {"rewards": list(rewards.values()), "evaluation.held_out_rewards": judges}
+
+
+def read_algorithm(template: RunConfig, choice: str, reward: str) -> dict[str, object]:
+    """Return the settings for an algorithm. `RECOMMENDED` is the template's, or RAFT if that cannot use the reward."""
+    if choice == RECOMMENDED:
+        lacks_gradient = template.algorithm.name == "reward-gradient" and reward in REWARDS_WITHOUT_GRADIENT
+        choice = "raft" if lacks_gradient else template.algorithm.name
+    return {} if choice == template.algorithm.name else {"algorithm": {"name": choice}}
 
 
 def read_photos(template: RunConfig, folders: Mapping[str, str | None], trigger: str) -> dict[str, object]:

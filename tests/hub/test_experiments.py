@@ -33,12 +33,11 @@ def read_results(folder: Path) -> dict[str, Any]:
 
 
 @pytest.fixture
-def run_example(monkeypatch, tmp_path):
-    """Run an example with other constants, some of its methods and other settings. Returns its results."""
-    monkeypatch.syspath_prepend(str(EXAMPLES))
+def run_experiment(monkeypatch, tmp_path):
+    """Run an experiment with other constants, some of its methods and other settings. Returns its results."""
 
     def run(name: str, constants: dict[str, Any], methods: list[str], **changes: Any) -> dict[str, Any]:
-        module = importlib.import_module(name)
+        module = importlib.import_module(f"benchmarks.papers.{name}")
         settings = module.build_config
         for constant, value in {
             **constants,
@@ -91,35 +90,35 @@ def test_sentiment_experiment(download, tmp_path):
         assert before["kl"] == 0 != after["kl"] and 0 <= after["sst-2"] <= 1
 
 
-def test_translation_experiment(download, run_example):
+def test_translation_experiment(download, run_experiment):
     download("google-t5/t5-small"), download("sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2")
-    found = run_example("translation", {"BEST_OF": 2}, ["supervised", "grow-1-improve-1", "ppo"])
+    found = run_experiment("translation", {"BEST_OF": 2}, ["supervised", "grow-1-improve-1", "ppo"])
     base = found["ppo"]["base"]
     assert base["chrf, greedy"] == pytest.approx(88.7, abs=1) and base["similarity, greedy"] > 0.95
     assert base["similarity, best of 2"] > base["similarity"]
 
 
-def test_short_answers_experiment(download, run_example):
+def test_short_answers_experiment(download, run_experiment):
     download("HuggingFaceTB/SmolLM2-135M-Instruct"), download("cross-encoder/ms-marco-MiniLM-L6-v2")
     facts = {"What is the capital of {}?": "France Paris, Italy Rome, Japan Tokyo"}
     constants = {"FACTS": facts, "SAMPLES_PER_PROMPT": 2, "MAX_NEW_TOKENS": 10, "BUDGET": 1000}
-    found = run_example("short_answers", constants, ["ppo"], rounds=10)
+    found = run_experiment("short_answers", constants, ["ppo"], rounds=10)
     for method in ("ppo", "trl-grpo"):
         tokens, rounds = (found[method]["costs"][cost] for cost in ("passes", "rounds"))
         assert rounds > 1 and tokens * (rounds - 1) / rounds < 1000 <= tokens
     assert found["trl-grpo"]["base"]["correct"] == found["ppo"]["base"]["correct"] > 0
 
 
-def test_principles_experiment(download, run_example):
+def test_principles_experiment(download, run_experiment):
     models = "distilbert/distilgpt2", "facebook/bart-large-mnli", "sentence-transformers/all-MiniLM-L6-v2", SENTIMENT
     [*map(download, models)]
     prefixes = [f"Dear {name}, I am" for name in ("Anna", "Tom", "Sir", "Madam", "all", "friend")]
     constants = {"PRINCIPLES": ("polite", "cheerful"), "TRAIN_PROMPTS": prefixes[:4], "HELD_OUT_PROMPTS": prefixes[4:]}
-    found = run_example("principles", constants, ["worst-case"])
+    found = run_experiment("principles", constants, ["worst-case"])
     assert 0 < found["worst-case"]["base"]["polite (judge)"] < 1 and "cheerful" in found["worst-case"]["gains"]
 
 
-def test_yes_or_no_experiment(download, run_example):
+def test_yes_or_no_experiment(download, run_experiment):
     download("HuggingFaceTB/SmolVLM-256M-Instruct")
     constants = {"PRINCIPLES": {"dark": "a black background"}, "TRAIN_PROMPTS": ["a red circle", "a blue square"]}
-    assert run_example("yes_or_no", constants, ["raft"])["raft"]["gains"].keys() >= {"dark", "darkness", "area"}
+    assert run_experiment("yes_or_no", constants, ["raft"])["raft"]["gains"].keys() >= {"dark", "darkness", "area"}

@@ -1,6 +1,6 @@
 """ReST's experiment on machine translation (arXiv 2308.08998): t5-small, from English to German and French.
 
-    python examples/translation.py
+    python -m benchmarks.papers.translation
 
 The reward is the semantic similarity of a translation to its source, so it needs no reference. The held-out metric is
 chrF against references, which only supervised training uses. Each method is evaluated with sampling, with best-of-8
@@ -16,12 +16,13 @@ from itertools import product
 from pathlib import Path
 
 import numpy as np
-from experiment import console, print_results, run_experiment
 
 from raftdiff import CompareConfig, compare_methods, create_display, evaluate_lora
 from raftdiff.config.overrides import override_config
 from raftdiff.reporting.comparison import MethodResult, MetricValues, write_results
 from raftdiff.reporting.outcomes import RunOutcome, group_by_method
+
+from .experiment import console, print_results, run_experiment
 
 # English, German and French. The last 2 subjects with the last 6 predicates are held out.
 SUBJECTS = """

@@ -1,6 +1,6 @@
 """MORLAIF's experiment (arXiv 2406.07295): DistilGPT-2 learns to write polite, cheerful and confident letters.
 
-    python examples/principles.py
+    python -m benchmarks.papers.principles
 
 bart-large-mnli labels pairs of the base model's texts by entailment, principle by principle. A small preference model
 learns each principle, and PPO trains on their scores, combined in several ways. The judges are the labeling model
@@ -13,10 +13,10 @@ from collections.abc import Sequence
 from itertools import product
 from pathlib import Path
 
-from experiment import learn_preferences, print_results, run_experiment
-
 from raftdiff import CompareConfig, RunConfig, compare_methods, create_display
 from raftdiff.principles import Principle
+
+from .experiment import learn_preferences, print_results, run_experiment
 
 PRINCIPLES = ("polite", "cheerful", "confident")
 JUDGE_MODEL = "facebook/bart-large-mnli"

@@ -1,6 +1,6 @@
 """AI feedback on images, from a vision-language model that can answer yes/no questions but cannot compare images.
 
-    python examples/yes_or_no.py
+    python -m benchmarks.papers.yes_or_no
 
 SmolVLM-256M is asked one question for each principle about each image from the toy model. The differences of its
 log-odds label the pairs, a preference model learns each principle, and RAFT trains on both. The judges are exact: they
@@ -13,12 +13,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
-from experiment import learn_preferences, print_results, run_experiment
 from PIL import Image
 
 from raftdiff import CompareConfig, RunConfig, compare_methods, create_display
 from raftdiff.principles import Principle
 from raftdiff.reward_models.function import FunctionReward
+
+from .experiment import learn_preferences, print_results, run_experiment
 
 PRINCIPLES = {"dark": "a black background", "large": "a very large shape"}
 JUDGE_MODEL = "HuggingFaceTB/SmolVLM-256M-Instruct"

@@ -1,7 +1,7 @@
 """RAFT's experiment on language models (arXiv 2304.06767): SmolLM2-135M-Instruct learns to answer and stop.
 
     pip install trl
-    python examples/short_answers.py
+    python -m benchmarks.papers.short_answers
 
 The reward is 0 for a wrong answer, and for a correct one 1 minus 0.03 for each word. RAFT, PPO and trl's GRPO get
 the same budget of tokens, and are evaluated in the same way. The judge is a model that ranks answers by their relevance
@@ -19,7 +19,6 @@ from statistics import fmean
 
 import trl
 from datasets import Dataset
-from experiment import console, print_results, run_experiment
 from peft import LoraConfig
 from transformers import PrinterCallback, TrainerCallback, TrainerControl, TrainerState
 
@@ -28,6 +27,8 @@ from raftdiff.config.comparison import MAX_ROUNDS
 from raftdiff.config.overrides import override_config
 from raftdiff.reporting.comparison import MethodResult, write_results
 from raftdiff.reporting.outcomes import group_by_method
+
+from .experiment import console, print_results, run_experiment
 
 # Question templates, each with pairs of a subject and its answer. Every third question is held out.
 FACTS = {

@@ -1,0 +1,1 @@
+"""Small versions of the papers' experiments on public models (docs/results.md#public-models)."""

@@ -70,6 +70,7 @@ def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int
         first_step: the optimizer step at which the first of the remaining rounds resumes.
     """
     run = session.run
+    base = reports[0].evaluations[0]
     first_round = reports[-1].round + 1
     for round in range(first_round, run.config.rounds + 1):
         decision = early_stopping.decide(run.config, reports)
@@ -81,15 +82,15 @@ def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int
         phase = early_stopping.compute_next_phase(run, reports, decision)
         if decision.action == "go back" and first_step == 0:  # a round that resumes has gone back already
             early_stopping.go_back(session, decision, phase)
-        prompts = sampling.choose_prompts(session, phase.sampled_round, reports)
+        prompts = sampling.choose_prompts(session, phase.sampled_round, [report.tied_prompts for report in reports[1:]])
         if round == first_round:
             prompts = time_limit.limit_prompts(session, phase, prompts, reports)
         with session.learner.use_ema():  # a run that averages its weights also samples with the average
             samples = sampling.sample_round(session, phase, prompts)
-        groups, moments = scoring.score_round(session, phase, samples, reports)
-        examples = selection.select(session, round, phase, prompts, groups, reports)
+        groups, moments = scoring.score_round(session, phase, samples, reports[-1].moments)
+        examples = selection.select(session, round, phase, prompts, groups)
         metrics = train_stage.train_round(session, round, phase, groups, examples, reports, first_step=first_step)
-        report = publishing.summarize_round(session, round, phase, groups, moments, examples, metrics, reports)
+        report = publishing.summarize_round(session, round, phase, groups, moments, examples, metrics, base)
         report = evaluate_if_due(session, report, reports)
         publishing.publish_round(session, report, reports)
         reports.append(report)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from raftdiff.core.errors import DataError
-from raftdiff.core.types import Phase, Prompt, RoundReport, Sample
+from raftdiff.core.types import Phase, Prompt, Sample
 from raftdiff.data.prompts import load_prompts, save_prompts
 from raftdiff.functional.seeds import choose_round_prompts
 from raftdiff.storage.files import RESTORE_HINT
@@ -16,7 +16,7 @@ from .generation import count_stored, generate_missing, make_round_jobs, sample_
 from .run import Session
 
 
-def choose_prompts(session: Session, round: int, reports: Sequence[RoundReport]) -> list[Prompt]:
+def choose_prompts(session: Session, round: int, tied_ids: Sequence[Sequence[str]]) -> list[Prompt]:
     """Choose the prompts of a round. All processes must call this.
 
     Those of a prompt writer are read from the run folder.
@@ -24,11 +24,10 @@ def choose_prompts(session: Session, round: int, reports: Sequence[RoundReport])
     Args:
         session: the run in progress.
         round: the round number, from 1.
-        reports: the reports of the base model and of the finished rounds.
+        tied_ids: the `RoundReport.tied_prompts` of each finished round, from round 1.
     """
     run = session.run
     config = run.config
-    tied_ids = [report.tied_prompts for report in reports[1:]]
     prompts = choose_round_prompts(
         run.prompts, round=round - 1, per_round=config.prompts.per_round, seed=config.seed, tied_ids=tied_ids
     )

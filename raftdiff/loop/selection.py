@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from raftdiff.config.schema import RunConfig
-from raftdiff.core.types import Example, Group, Phase, Prompt, RoundReport, Sample, ScoredSample
+from raftdiff.core.types import Example, Group, Phase, Prompt, Sample, ScoredSample
 from raftdiff.functional.selection import compute_mix_counts
 from raftdiff.storage.samples import SampleStore
 
@@ -17,12 +17,7 @@ from .stored_scores import group_scored_samples
 
 
 def select(
-    session: Session,
-    round: int,
-    phase: Phase,
-    prompts: Sequence[Prompt],
-    groups: Sequence[Group],
-    reports: Sequence[RoundReport],
+    session: Session, round: int, phase: Phase, prompts: Sequence[Prompt], groups: Sequence[Group]
 ) -> Sequence[Example]:
     """Choose the examples to train on, and record which of the round's samples are among them.
 
@@ -39,7 +34,7 @@ def select(
         examples = run.algorithm.select(groups, round=round, seed=run.config.seed, phase=phase)
         if session.is_main:
             session.store.write_selection(round, examples, sampled_round=phase.sampled_round)
-        replayed_rounds = [report.round for report in reports[1:]] if run.config.algorithm.replay else []
+        replayed_rounds = range(1, round) if run.config.algorithm.replay else []
         replay_buffer = _ReplayBuffer(session.store, replayed_rounds)
         data = () if run.algorithm.trains_on == "samples and data" else run.data  # then it is in `groups` already
         return _mix_examples(examples, replay_buffer, data, run.config, round)

@@ -63,7 +63,7 @@ def summarize_round(
     moments: Mapping[str, Moments],
     examples: Sequence[Example],
     training: Mapping[str, float],
-    reports: Sequence[RoundReport],
+    base: Evaluation,
 ) -> RoundReport:
     """Build the report of a round from its stages up to training. All processes must call this.
 
@@ -75,7 +75,7 @@ def summarize_round(
         moments: the running statistics of each reward by its name.
         examples: the selected training examples.
         training: the mean training metrics.
-        reports: the reports of the base model and of the earlier rounds.
+        base: the evaluation of the base model, which sets the scale of the combined reward.
 
     Returns:
         The report, which becomes one line of metrics.jsonl.
@@ -97,7 +97,7 @@ def summarize_round(
         failed=len(all_samples) - len(scored_samples) - num_invalid,
         skipped=num_invalid,
         selected=len(examples),
-        rewards=_compute_reward_means(session, scored_samples, reports[0].evaluations[0]) if scored_samples else {},
+        rewards=_compute_reward_means(session, scored_samples, base) if scored_samples else {},
         training=training,
         costs=session.collect_costs(),
         phase=phase,
@@ -155,7 +155,7 @@ def publish_base(session: Session, evaluations: tuple[Evaluation, ...]) -> Round
         The report of round 0.
     """
     report = summarize_round(
-        session, 0, Phase(sampled_round=0), groups=[], moments={}, examples=[], training={}, reports=[]
+        session, 0, Phase(sampled_round=0), groups=[], moments={}, examples=[], training={}, base=evaluations[0]
     )
     report = replace(report, evaluations=evaluations)
     if session.is_main:

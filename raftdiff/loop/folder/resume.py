@@ -315,7 +315,8 @@ def _get_reason_to_repeat_round(session: Session, checkpoint: Checkpoint) -> str
     round = phase.sampled_round
     if run.writer is not None and not session.paths.round_prompts(round).exists():
         return "its prompts are missing"
-    prompts = choose_prompts(session, round, reports) if run.algorithm.samples else []
+    tied_ids = [report.tied_prompts for report in reports[1:]]
+    prompts = choose_prompts(session, round, tied_ids) if run.algorithm.samples else []
     jobs = make_round_jobs(run.config, prompts, round)
     if count_stored(jobs, session.store, round, run.accelerator) < len(jobs):
         return "some of its samples are corrupt or missing"

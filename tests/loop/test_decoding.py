@@ -1,0 +1,182 @@
+"""A run decodes only the stored images that it uses, and each of them once."""
+
+from __future__ import annotations
+
+import io
+import threading
+import weakref
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+
+import pytest
+import torch
+from PIL import Image
+
+from raftdiff.assembly.build import build
+from raftdiff.core.reward import Features, Reward, WeightedReward
+from raftdiff.core.types import Sample
+from raftdiff.loop.rounds import run_rounds
+from raftdiff.loop.run import Run, Session
+from raftdiff.loop.sampling import make_round_jobs, run_jobs
+from raftdiff.loop.scoring import compute_reward_values
+from raftdiff.reporting.images import view_sample
+from raftdiff.runtime.interrupts import StopRequest
+from raftdiff.storage import prefetch, sample_shards
+from raftdiff.storage.images import from_png, to_png
+from raftdiff.storage.samples import SampleStore, open_evaluation_store
+from raftdiff.verdict.diversity import compute_diversity, group_by_prompt
+from support.tiny_runs import RecordingDisplay, make_three_weights_run, make_tiny_config, make_tiny_pipeline
+
+SAMPLE_BYTES = 3 * 8 * 8 + 4 * 3 * 2 * 2  # the image and the latents of `ThreeWeights`
+
+
+class Channel(Reward):
+    """The mean of one channel. It then overwrites the image, as a careless reward may."""
+
+    def __init__(self, index: int, *, is_remote: bool = False):
+        self.name = f"channel-{index}"
+        self.is_remote = is_remote
+        self._index = index
+
+    def score(self, samples: Sequence[Sample]) -> torch.Tensor:
+        score_B = torch.stack([sample.image[self._index].float().mean() for sample in samples])
+        for sample in samples:
+            sample.image.zero_()
+        return score_B
+
+
+class FirstRow(Features):
+    def __call__(self, samples: Sequence[Sample]) -> torch.Tensor:
+        return torch.stack([sample.image[:, 0].flatten().float() for sample in samples])
+
+
+class Decodings:
+    """A record of the calls of `from_png`."""
+
+    def __init__(self) -> None:
+        self.threads: list[threading.Thread] = []
+        self.images: list[weakref.ref] = []
+        self.max_alive = 0
+
+    def __len__(self) -> int:
+        return len(self.threads)
+
+
+@pytest.fixture
+def decodings(monkeypatch) -> Decodings:
+    record = Decodings()
+
+    def decode_and_record(data: bytes, shape: Sequence[int]) -> torch.Tensor:
+        image = from_png(data, shape)
+        record.threads.append(threading.current_thread())
+        record.images.append(weakref.ref(image))
+        record.max_alive = max(record.max_alive, sum(reference() is not None for reference in record.images))
+        return image
+
+    monkeypatch.setattr(sample_shards, "from_png", decode_and_record)
+    return record
+
+
+def sample_and_score(run: Run, rewards: Sequence[Reward]) -> tuple[SampleStore, dict[str, torch.Tensor]]:
+    store = Session(run, StopRequest()).store
+    weighted = [WeightedReward(reward=reward) for reward in rewards]
+    jobs = make_round_jobs(run.config, run.prompts, 1)
+    samples = run_jobs(run, jobs, store, 1, stop=StopRequest(), rewards=weighted)
+    return store, compute_reward_values(run, samples, weighted, store, 1, stop=StopRequest())
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("features", [None, FirstRow()], ids=["pixels", "features"])
+def test_run_decodes_each_image_once(tmp_path, decodings, features):
+    counts_by_stage: Counter[tuple[int, str]] = Counter()
+    stages = [(0, "build")]
+
+    def start_stage(round: int, name: str) -> None:
+        counts_by_stage[stages[-1]] += len(decodings) - counts_by_stage.total()
+        stages.append((round, name))
+
+    class Display(RecordingDisplay):
+        def on_round_end(self, report) -> None:
+            start_stage(report.round, "finish")
+
+    rewards = {reward.name: reward for reward in map(Channel, range(3))}
+    rewards["channel-0"].features = features
+    config = make_tiny_config(
+        tmp_path,
+        rounds=3,
+        rewards=[{"name": "channel-0"}, {"name": "channel-1"}],
+        training={"learning_rate": "auto", "schedule": "agreement"},
+        evaluation={"seeds_per_prompt": 2, "every": 1, "held_out_rewards": [{"name": "channel-2"}]},
+    )
+    run = build(config, pipeline=make_tiny_pipeline(), rewards=rewards, display=Display(start_stage))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("raftdiff.runtime.cost_tracker.TimeBudget.is_available", False)  # no reports between rounds
+        result = run_rounds(replace(run, cache=None))
+
+    assert "agreement" in result.reports[2].training
+    assert "drift" in result.reports[2].training
+    for round in (1, 2):
+        counts = {name: count for (index, name), count in counts_by_stage.items() if index == round and count}
+        assert counts == {"score": 8, "evaluate": 8}
+
+    groups = group_by_prompt(open_evaluation_store(config.folder, 1.0).read_samples(2)).values()
+    expected = [compute_diversity(group, features) for group in groups for _ in group]
+    assert list(result.reports[2].evaluations[0].per_sample["diversity"]) == expected
+
+
+def test_rewards_share_one_decoding_in_the_background(tmp_path, decodings):
+    store, values = sample_and_score(make_three_weights_run(make_tiny_config(tmp_path)), [Channel(0), Channel(1)])
+    assert len(decodings) == 8
+    assert threading.main_thread() not in decodings.threads
+    assert values["channel-1"].tolist() == [float(sample.image[1].float().mean()) for sample in store.read_samples(1)]
+
+
+def test_stored_scores_need_no_decoding(tmp_path, decodings):
+    run = make_three_weights_run(make_tiny_config(tmp_path))
+    for _ in range(2):
+        sample_and_score(run, [Channel(0)])
+    assert len(decodings) == 8
+
+
+def test_remote_rewards_need_no_decoding(tmp_path, decodings):
+    store, values = sample_and_score(make_three_weights_run(make_tiny_config(tmp_path)), [Channel(0, is_remote=True)])
+    assert len(decodings) == 0
+    assert values["channel-0"].tolist() == [float(sample.image[0].float().mean()) for sample in store.read_samples(1)]
+
+
+def test_scoring_holds_one_chunk_of_images(tmp_path, decodings, monkeypatch):
+    monkeypatch.setattr(prefetch, "MAX_CHUNK_BYTES", 10 * SAMPLE_BYTES)  # two whole batches of 4
+    run = make_three_weights_run(make_tiny_config(tmp_path, sampling={"samples_per_prompt": 9}))
+    store, values = sample_and_score(run, [Channel(0), Channel(1)])
+    assert len(decodings) == 36
+    assert decodings.max_alive == 8
+    assert values["channel-1"].tolist() == [float(sample.image[1].float().mean()) for sample in store.read_samples(1)]
+
+
+def test_copied_samples_are_not_decoded(tmp_path, decodings):
+    store, _ = sample_and_score(make_three_weights_run(make_tiny_config(tmp_path)), [])
+    copy = SampleStore(tmp_path / "copy")
+    copy.copy_samples(1, 5, store.list_shard(1, 0)[1::2])
+    assert len(decodings) == 0
+    for copied, original in zip(copy.read_samples(1), store.read_samples(1)[1:4:2], strict=True):
+        assert copied.id == original.id
+        assert torch.equal(copied.image, original.image)
+        assert torch.equal(copied.latents, original.latents)
+
+
+def test_view_is_reused_until_its_file_changes(tmp_path, decodings):
+    store, _ = sample_and_score(make_three_weights_run(make_tiny_config(tmp_path)), [])
+    first = view_sample(store.list_samples(1)[0])
+    assert view_sample(store.list_samples(1)[0]) == first
+    assert len(decodings) == 1
+    store.copy_samples(1, 0, store.list_shard(1, 1)[:1])
+    assert view_sample(store.list_samples(1)[0]) != first
+
+
+@pytest.mark.parametrize("shape", [(3, 1, 1), (3, 5, 7), (2, 3, 4, 6)])
+def test_stored_png_is_valid_and_lossless(shape):
+    image = torch.randint(256, shape, dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
+    data = to_png(image)
+    Image.open(io.BytesIO(data)).verify()  # the checksum of each chunk
+    assert torch.equal(from_png(data, shape), image)

@@ -22,6 +22,7 @@ from .common import build_parser, print_table, print_verdict
 from .time_to_gain import REPOSITORY, install_old_version
 
 MAX_RATIO = 0.25
+THREADS = ("main thread", "all threads")
 ROWS = {
     "round": ["round"],
     "its report": ["report"],
@@ -61,7 +62,7 @@ def main() -> None:
     rows = []
     ratios = {}
     for row in ROWS:
-        for threads in ("main thread", "all threads"):
+        for threads in THREADS:
             seconds = [sum_seconds(result, row, threads) for result in results.values()]
             ratios[row, threads] = seconds[0] / seconds[-1]
             rows.append([row, threads, *(f"{value:.2f} s" for value in seconds), f"{ratios[row, threads]:.2f}"])
@@ -73,8 +74,9 @@ def main() -> None:
         current, old = results.values()
         for name in ("scores", "weights"):
             print(f"the {name} are {'identical' if current[name] == old[name] else 'different'}")
-        ratio = max(ratios["round with its report", threads] for threads in ("main thread", "all threads"))
-        print_verdict(f"At most {MAX_RATIO} of the host time", ratio <= MAX_RATIO, f"{ratio:.2f}")
+        for threads in THREADS:
+            ratio = ratios["round with its report", threads]
+            print_verdict(f"{threads}: at most {MAX_RATIO} of the time", ratio <= MAX_RATIO, f"{ratio:.2f}")
 
 
 if __name__ == "__main__":

@@ -163,10 +163,10 @@ def make_settings(num_prompts: int, num_held_out_prompts: int) -> dict[str, Any]
     }
 
 
-def stop_after_second_round(loop: Any, stopwatch: Stopwatch) -> None:
+def stop_after_second_round(publishing: Any, evaluation: Any, stopwatch: Stopwatch) -> None:
     """Patch the loop to evaluate only the first round, and to save the results and exit after the next."""
-    publish_round = loop.publishing.publish_round
-    publish_base = loop.publishing.publish_base
+    publish_round = publishing.publish_round
+    publish_base = publishing.publish_base
     seconds = {}
 
     def publish_and_reset(*arguments: Any) -> Any:
@@ -181,7 +181,7 @@ def stop_after_second_round(loop: Any, stopwatch: Stopwatch) -> None:
         parts = stopwatch.seconds
         if report.round == 1:
             seconds["evaluation"] = parts["evaluation"] + parts["tracker"]
-            loop.evaluation.evaluate_if_due = lambda session, report, earlier: report
+            evaluation.evaluate_if_due = lambda session, report, earlier: report
             parts.clear()
             return
         seconds.update(round=parts["round"] + parts["tracker"], report=parts["report"])
@@ -190,8 +190,8 @@ def stop_after_second_round(loop: Any, stopwatch: Stopwatch) -> None:
         Path("weights.bin").write_bytes(weights.detach().numpy().tobytes())
         raise SystemExit
 
-    loop.publishing.publish_base = publish_and_reset
-    loop.publishing.publish_round = publish
+    publishing.publish_base = publish_and_reset
+    publishing.publish_round = publish
 
 
 def main() -> None:
@@ -210,10 +210,11 @@ def main() -> None:
     stopwatch.track(OpenClipEncoder, "_encode_images")
     stopwatch.track(OpenClipEncoder, "_encode_texts")
     loop: Any = rounds  # its modules have moved between versions
-    stopwatch.track(loop.evaluation, "evaluate_if_due", "evaluation")
+    evaluation = getattr(loop, "evaluation", loop)
+    stopwatch.track(evaluation, "evaluate_if_due", "evaluation")
     stopwatch.track(loop.publishing, "write_run_report", "report")
     stopwatch.track(loop.publishing, "_log_to_tracker", "tracker")
-    stop_after_second_round(loop, stopwatch)
+    stop_after_second_round(loop.publishing, evaluation, stopwatch)
     # A round of SDXL takes minutes, which leaves time for a report after each.
     setattr(TimeBudget, "is_available", True)  # noqa: B010
     rounds.run_rounds(run)

@@ -16,10 +16,10 @@ from PIL import Image
 from raftdiff.assembly.build import build
 from raftdiff.core.reward import Features, Reward, WeightedReward
 from raftdiff.core.types import Sample
+from raftdiff.loop.generation import make_round_jobs, run_jobs
+from raftdiff.loop.reward_values import compute_reward_values
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run, Session
-from raftdiff.loop.sampling import make_round_jobs, run_jobs
-from raftdiff.loop.scoring import compute_reward_values
 from raftdiff.reporting.images import view_sample
 from raftdiff.runtime.interrupts import StopRequest
 from raftdiff.storage import prefetch, sample_shards
@@ -79,11 +79,12 @@ def decodings(monkeypatch) -> Decodings:
 
 
 def sample_and_score(run: Run, rewards: Sequence[Reward]) -> tuple[SampleStore, dict[str, torch.Tensor]]:
-    store = Session(run, StopRequest()).store
+    session = Session(run, StopRequest())
+    store = session.store
     weighted = [WeightedReward(reward=reward) for reward in rewards]
     jobs = make_round_jobs(run.config, run.prompts, 1)
-    samples = run_jobs(run, jobs, store, 1, stop=StopRequest(), rewards=weighted)
-    return store, compute_reward_values(run, samples, weighted, store, 1, stop=StopRequest())
+    samples = run_jobs(session.context, run.policy, jobs, store, 1, rewards=weighted)
+    return store, compute_reward_values(session.context, samples, weighted, store, 1)
 
 
 @pytest.mark.integration

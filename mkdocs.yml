@@ -86,4 +86,5 @@ nav:
       - Extending: extending.md
   - For contributors:
       - Design: design.md
+      - Internals: internals.md
       - Built-in toy models: toy-model.md

@@ -8,7 +8,7 @@ from pathlib import Path
 
 @dataclass(frozen=True)
 class RunPaths:
-    """The files and folders of a run, none of which need exist. docs/design.md#a-run-folder shows their content.
+    """The files and folders of a run, none of which need exist. docs/internals.md#a-run-folder shows their content.
 
     >>> RunPaths(Path("runs/demo")).round_lora(3).as_posix()
     'runs/demo/rounds/round-0003'

@@ -38,7 +38,7 @@ TOY_REWARDS: list[dict[str, Any]] = [
 ]
 
 # The benchmarks that start from a preset measure the algorithms as their papers define them, with settings that were
-# tuned for that (benchmarks/log.md, "the claims again"). benchmarks.recipe measures the defaults.
+# tuned for that (benchmarks/log.md, "Repeating the claims"). benchmarks.recipe measures the defaults.
 PAPER_OPTIONS: dict[str, dict[str, Any]] = {
     "raft": {"baseline": False, "keep_ties": True},
     "rest": {"baseline": False, "keep_ties": True},

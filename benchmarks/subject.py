@@ -64,7 +64,7 @@ CASES: dict[str, dict[str, Any]] = {
     },
 }
 # These small models need higher rates than the default, and a LoRA on their convolutions too
-# (benchmarks/log.md, "a second stage for a new subject").
+# (benchmarks/log.md, "A new subject").
 FIRST_STAGE: dict[str, dict[str, Any]] = {
     "rings": {"steps": 300, "batch_size": 8, "learning_rate": 2e-3},
     "gift": {"steps": 64, "batch_size": 4, "learning_rate": 1e-3, "caption_dropout": 0.0},

@@ -1,6 +1,6 @@
 # Compare all algorithms on the toy model with the same number of denoiser passes. Settings are the best ones in
-# benchmarks/log.md ("more reward per pass", "RAM at the highest noise", "measurements behind the defaults") and its
-# history, and none was chosen on the evaluation prompts below. Each method trains with three seeds.
+# benchmarks/log.md ("DDPO and DiffusionNFT", "RAM") and its history, and none was chosen on the evaluation prompts
+# below. Each method trains with three seeds.
 name: compare
 budget: 15000
 seeds: [0, 1, 2]

@@ -11,8 +11,7 @@ import numpy as np
 from raftdiff.config.schema import ImageSize
 from raftdiff.core.types import Prompt
 
-# After a prompt's samples have tied, which they are then likely to do again
-# (benchmarks/log.md, "tied prompts, and the steps of policy gradients").
+# After a prompt's samples have tied, which they are then likely to do again (benchmarks/log.md, "Ties").
 NUM_SKIPPED_TURNS = 3
 
 

@@ -19,7 +19,7 @@ from raftdiff.core.types import Sample
 THUMBNAIL_SIZE = 32  # height and width at which pixels are compared
 MAX_COMPARED_SAMPLES = 128  # of which all pairs are compared
 MAX_LABEL_WORDS = 2
-# Between neighboring pixels of a thumbnail, 0 to 1 (benchmarks/log.md, "more attempts to fool the verdict").
+# Between neighboring pixels of a thumbnail, 0 to 1 (benchmarks/log.md, "Attempts to fool the verdict").
 MIN_EDGE_CONTRAST = 0.1
 COMMON_LABEL = re.compile(r"yes|no|true|false|\w|-?[\d.,]+")
 

@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 from .health import compute_change, compute_diversity_ratio, list_defects
 from .history import SMALL_EFFECT, History
 
-MIN_CHANGE = 0.1  # of the difference between two seeds (benchmarks/log.md, "one verdict")
+MIN_CHANGE = 0.1  # of the difference between two seeds (benchmarks/log.md, "Limits of the verdict")
 LARGE_EFFECT = 1.0  # in stds. No other reward makes up for one that falls this much
 
 

@@ -29,7 +29,7 @@ MAX_BLANK_RISE = 0.1
 MAX_TRUNCATED_RISE = 0.25
 MAX_REPETITION_RISE = 0.25
 MIN_FINISHED_RATIO = 0.25  # texts that end within the token limit, over the base model's
-# Learning lowers the entropy, and gibberish raises it (benchmarks/log.md, "attempts to fool the verdict").
+# Learning lowers the entropy, and gibberish raises it (benchmarks/log.md, "Attempts to fool the verdict").
 MAX_ENTROPY_RISE = 1.0  # nats per token
 # The prediction norm over the base model's. These limits are chosen, not tuned.
 HIGH_NORM_RATIO = 1.1

@@ -34,8 +34,17 @@ export HF_HUB_DISABLE_TELEMETRY = 1
 .DEFAULT_GOAL := help
 .PHONY: help install demo demo-text app compare claims check test test-integration test-slow fuzz test-hub test-s3 test-servers test-windows test-processors test-device dry-run gpu-check test-app lint docs-check docs clean
 
+# CONTRIBUTING.md begins with the same ones.
+MAIN_TARGETS := demo check test test-integration docs-check
+HELP_LINES := awk -F ':.*\#\# ' '/^[a-z0-9-]+:.*\#\# / {printf "  make %-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+IS_MAIN := $(foreach target,$(MAIN_TARGETS),-e '^  make $(target) ')
+
 help: ## List these targets.
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-15s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@echo "Most changes need only these:"
+	@$(HELP_LINES) | grep $(IS_MAIN)
+	@echo
+	@echo "Other targets:"
+	@$(HELP_LINES) | grep -v $(IS_MAIN)
 
 install: $(DEV) $(WATERMARK) ## Install everything that any target needs into .venv, as pinned in constraints.txt.
 

@@ -70,6 +70,16 @@ def test_every_target_has_stamp_as_prerequisite():
     assert without_stamp == {"help", "clean"}
 
 
+def test_help_and_contributing_begin_with_the_same_five_targets(checkout):
+    main, others = (re.findall(r"^  make (\S+)", part, re.MULTILINE) for part in run_make(checkout).split("\n\n"))
+    introduction = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8").partition("\n## ")[0]
+    assert len(main) == 5
+    assert main == re.findall(r"^\| `make (\S+)`", introduction, re.MULTILINE)
+    assert sorted(main + others) == sorted(
+        re.findall(r"^([\w-]+):.*## ", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    )
+
+
 def test_no_target_installs_again_after_make_install(checkout):
     run_make(checkout, "install")
     for target in ("demo", "app", "claims", "test", "test-app", "lint", "docs", "install"):

@@ -24,17 +24,18 @@ TEXT = {
 
 def train(config: raftdiff.RunConfig, output: Path) -> raftdiff.PolicyEvaluation:
     """Train a LoRA, export it, and compare it with the base model."""
-    run = raftdiff.build(config)  # loads the model and the rewards, and fills in the default recipe
-    policy, config = run.policy, run.config
+    run = raftdiff.build(config, allow_code=True)  # loads the model and the rewards, and fills in the recipe
+    policy, algorithm, config = run.policy, run.algorithm, run.config
     with run.offloading:
         base_samples = raftdiff.sample_held_out(policy, run.held_out, config)
-        learner = raftdiff.Learner(policy, run.algorithm, config, base_samples)
+        policy.verify(base_samples[0])
+        learner = raftdiff.Learner(policy, algorithm, config, base_samples)
         for round in range(1, config.rounds + 1):
             with learner.use_ema():
-                samples = raftdiff.sample_candidates(policy, run.prompts, config, round)
+                samples = raftdiff.sample_candidates(policy, run.prompts, config, round, algorithm.noise_level)
             groups = raftdiff.score_groups(samples, run.rewards, config)
             metrics = learner.update(groups)  # select, step, rescale, average
-            print(f"round {round}: drift {metrics['drift']:.3f}, step {metrics['step_scale']:.2f}")
+            print(f"round {round}:", ", ".join(f"{name} {value:.3g}" for name, value in metrics.items()))
         with learner.use_ema():
             policy.export(output)
             return raftdiff.evaluate(policy, run.rewards, run.held_out, config)

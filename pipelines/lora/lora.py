@@ -510,7 +510,7 @@ def check_state(expected: Mapping[str, torch.Tensor], state: Mapping[str, torch.
     if unmatched:
         num_matched = len(expected.keys() & state.keys())
         raise WeightsError(
-            f"the adapter does not fit this model: {num_matched} of {len(expected)} weights match, "
+            f"the adapter does not fit this model: {num_matched} of {num_matched + len(unmatched)} weights match, "
             f"{unmatched[0]!r} is only on one side; was it trained from another base or with other targets?"
         )
     for name, tensor in state.items():

@@ -7,17 +7,17 @@ from functools import partial
 
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.policy import Policy, Sampler
-from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Group, Prompt, Sample
 from raftdiff.functional.seeds import choose_round_prompts
 from raftdiff.reward_models.scoring import score_samples
 
+from .arguments import RewardLike, as_prompts, as_rewards
 from .generation import GenerateFn, generate_batch, make_held_out_jobs, make_round_jobs, sample_rollouts, split_jobs
 from .stored_scores import group_scored_samples
 
 
 def sample_candidates(
-    policy: Policy, prompts: Sequence[Prompt], config: RunConfig, round: int, *, noise_level: float | None = None
+    policy: Policy, prompts: Sequence[Prompt | str], config: RunConfig, round: int, noise_level: float | None = None
 ) -> list[Sample]:
     """Generate the samples that a round selects from.
 
@@ -31,12 +31,14 @@ def sample_candidates(
     Returns:
         The samples with their tensors on the CPU, ordered by prompt.
     """
-    chosen = choose_round_prompts(prompts, round=round - 1, per_round=config.prompts.per_round, seed=config.seed)
+    chosen = choose_round_prompts(
+        as_prompts(prompts), round=round - 1, per_round=config.prompts.per_round, seed=config.seed
+    )
     generate = partial(sample_rollouts, policy, config, noise_level)
     return _generate(policy, generate, make_round_jobs(config, chosen, round), config)
 
 
-def sample_held_out(policy: Policy, prompts: Sequence[Prompt], config: RunConfig) -> list[Sample]:
+def sample_held_out(policy: Policy, prompts: Sequence[Prompt | str], config: RunConfig) -> list[Sample]:
     """Generate the base model's samples for the evaluations between rounds. `Learner` measures its drift on them.
 
     Args:
@@ -49,7 +51,7 @@ def sample_held_out(policy: Policy, prompts: Sequence[Prompt], config: RunConfig
     """
     generate = partial(policy.sample, guidance_scale=next(iter(config.evaluation.guidance_scales), None))
     with policy.reference():
-        return _generate(policy, generate, make_held_out_jobs(config, prompts), config)
+        return _generate(policy, generate, make_held_out_jobs(config, as_prompts(prompts)), config)
 
 
 def _generate(sampler: Sampler, generate: GenerateFn, jobs: Sequence[Sample], config: RunConfig) -> list[Sample]:
@@ -59,12 +61,12 @@ def _generate(sampler: Sampler, generate: GenerateFn, jobs: Sequence[Sample], co
     return [samples[job.id] for job in jobs]
 
 
-def score_groups(samples: Sequence[Sample], rewards: Sequence[WeightedReward], config: RunConfig) -> list[Group]:
+def score_groups(samples: Sequence[Sample], rewards: Sequence[RewardLike], config: RunConfig) -> list[Group]:
     """Score the samples of a round, and group them by prompt for `Learner.update`.
 
     Args:
         samples: the samples of one round.
-        rewards: the rewards with their weights.
+        rewards: Reward objects with or without a weight, or functions `f(images, prompts) -> scores`.
         config: the settings, with `combine` and `max_failed`. Where a run would standardize a reward over all its
             rounds so far, this takes only these samples.
 
@@ -77,6 +79,6 @@ def score_groups(samples: Sequence[Sample], rewards: Sequence[WeightedReward], c
     """
     batch_size = config.sampling.batch_size
     scored = score_samples(
-        samples, rewards, combine=config.combine, batch_size=batch_size, max_failed=config.max_failed
+        samples, as_rewards(rewards), combine=config.combine, batch_size=batch_size, max_failed=config.max_failed
     )
     return group_scored_samples(scored)

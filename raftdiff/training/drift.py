@@ -123,8 +123,7 @@ class ImageDriftProbe(DriftProbe):
             change = latest - start
             drifts.append((change[0] * change[-1]).flatten(1).mean(1) / batch.error_B)
         drift_N = torch.cat(drifts)
-        # The mean of the roots varies half as much as the median
-        # (benchmarks/log.md, "The drift probe").
+        # The mean of the roots needs fewer samples than the median (benchmarks/log.md, "The drift probe").
         root_N = drift_N.sign() * drift_N.abs().sqrt()
         return float(root_N.nanmean().clamp(min=0).square())
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 import torch
@@ -17,6 +18,7 @@ from raftdiff.core.policy import ImagePolicy, Policy, TextPolicy
 from raftdiff.core.types import Example, Group, Phase, Sample
 from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.distributed import all_reduce_mean
+from raftdiff.runtime.torch_state import default_torch_state
 from raftdiff.storage.files import publish_safetensors, write_safetensors
 
 from .agreement import choose_pairs, measure_agreement
@@ -24,6 +26,8 @@ from .drift import DriftProbe, choose_probe_samples, make_probe, make_probe_batc
 from .round_size import RoundSize, compute_round_size, get_min_steps
 from .step_size import StepSize, TrainingRound, compute_update_scale, rescales_rounds
 from .trainer import ImageRewardFn, Trainer, make_generator, read_counters
+
+logger = logging.getLogger(__name__)
 
 
 class Learner:
@@ -37,7 +41,7 @@ class Learner:
     4. The *drift* measures how far the round has moved the model. It corrects the learning rate, and the round's change
        of the weights is rescaled to meet its target.
 
-    Sample, evaluate and export inside `use_ema`. `examples/minimal_raft.py` is a complete loop.
+    Sample, evaluate and export inside `use_ema`, and do the rest outside. `examples/minimal_raft.py` is a whole loop.
 
     Args:
         policy: the model to train.
@@ -46,7 +50,7 @@ class Learner:
             `seed`, `rounds` and `sampling.batch_size`.
         base_samples: samples of the base model, such as those of `sample_held_out`. The drift is measured on a few of
             them. They are read in the first round, and not at all if `training.learning_rate` is a number.
-        accelerator: connects the processes. All of them must make the same calls.
+        accelerator: connects the processes. All of them must make the same calls, with the same groups.
         batcher: splits the passes that measure the policy, if other stages share its batch size.
 
     Attributes:
@@ -77,11 +81,14 @@ class Learner:
             raise ConfigError(
                 f"training.schedule: agreement needs an ImagePolicy, which {type(policy).__name__} is not; set another"
             )
+        if algorithm.baseline and training.schedule is None:
+            logger.warning("the settings of this Learner lack the default recipe: pass `raftdiff.build(config).config`")
         self.policy = policy
         self.algorithm = algorithm
         self.round = 0
         self._config = training
         self._seed = config.seed
+        self._uses_ema = False
         self._accelerator = accelerator or Accelerator()
         self._batcher = batcher or make_probe_batcher(config, self._accelerator)
         self.trainer = Trainer(policy, algorithm, training, seed=config.seed, accelerator=self._accelerator)
@@ -113,6 +120,7 @@ class Learner:
         examples = self.algorithm.select(groups, round=round, seed=self._seed, phase=phase)
         return self.train(examples, round=round, phase=phase, groups=groups)
 
+    @default_torch_state()
     def train(
         self,
         examples: Sequence[Example],
@@ -146,6 +154,7 @@ class Learner:
             TrainingError: three steps in a row were skipped.
             ConfigError: the device ran out of memory at micro-batch size 1, or the drift needs `base_samples`.
         """
+        self._check_outside_ema()
         trainer = self.trainer
         phase = phase or Phase(sampled_round=round)
         size = self.compute_round_size(len(examples))
@@ -179,9 +188,22 @@ class Learner:
         """Divide this many examples into the optimizer steps of a round."""
         return compute_round_size(self._config, num_examples, get_min_steps(self.algorithm, self.policy.modality))
 
-    def use_ema(self) -> AbstractContextManager[None]:
-        """Return a context manager in which the policy has the average of its weights, if the recipe keeps one."""
-        return self.trainer.use_ema()
+    @contextmanager
+    def use_ema(self) -> Iterator[None]:
+        """Context manager in which the policy has the average of its weights, if the recipe keeps one."""
+        was_using_ema = self._uses_ema
+        self._uses_ema = True
+        try:
+            with self.trainer.use_ema():
+                yield
+        finally:
+            self._uses_ema = was_using_ema
+
+    def _check_outside_ema(self) -> None:
+        if self._uses_ema:
+            raise ConfigError(
+                "inside `use_ema`, the policy lacks its trained weights: update, save and load outside it"
+            )
 
     # -- the step size --------------------------------------------------------------------------------------------
 
@@ -238,6 +260,7 @@ class Learner:
             `old` within a round or `previous` after it. If they are sharded, all processes must call this, and only the
             main process gets them.
         """
+        self._check_outside_ema()
         state = self.trainer.state()
         state["counters"]["round"] = torch.tensor(self.round)
         for name, value in self._step_size.state().items():
@@ -253,6 +276,7 @@ class Learner:
         Raises:
             WeightsError: the adapter does not fit the policy, or EMA is enabled and the state has no EMA weights.
         """
+        self._check_outside_ema()
         self.trainer.load_state(state)
         self.round = int(state["counters"]["round"])
         self._step_size.load_state(read_counters(state["counters"], "step_size."))
@@ -268,6 +292,7 @@ class Learner:
         if self._accelerator.is_main_process:
             with publish_safetensors(Path(path)) as staged:
                 write_safetensors(staged, tensors, {"format": "pt"})
+        self._accelerator.wait_for_everyone()
 
     def load(self, path: str | Path) -> None:
         """Continue from a file of `save`, with the results of an uninterrupted loop. See `load_state` for errors."""

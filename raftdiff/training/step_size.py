@@ -18,6 +18,7 @@ from dataclasses import asdict, dataclass, replace
 from raftdiff.config.recipes import DEFAULTS, TARGET_DRIFTS
 from raftdiff.config.schema import TrainingConfig
 from raftdiff.core.algorithm import Algorithm
+from raftdiff.core.errors import ConfigError
 from raftdiff.runtime.optimizer import INITIAL_LEARNING_RATE, get_initial_learning_rate
 
 # -- how far a round should go ----------------------------------------------------------------------------------------
@@ -82,6 +83,10 @@ class StepSize:
 
     def get_scale(self, round: TrainingRound, progress_in_round: float = 0.5) -> float:
         """Return the size of a round's steps, relative to those that reach `training.target_drift`."""
+        if self._config.schedule in ("linear", "cosine") and round.number > self._rounds:
+            raise ConfigError(
+                f"training.schedule: {self._config.schedule} ends after {self._rounds} rounds; raise `rounds`"
+            )
         progress = (round.number - 1 + progress_in_round) / self._rounds
         scales = {
             "constant": 1.0,

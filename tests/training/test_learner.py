@@ -51,3 +51,20 @@ def test_drift_needs_samples_of_the_base_model(tmp_path):
     run, _ = start(tmp_path)
     with pytest.raises(raftdiff.ConfigError, match="base_samples"):
         take_round(run, raftdiff.Learner(run.policy, run.algorithm, run.config))
+
+
+def test_average_is_neither_trained_nor_saved_in_place_of_the_weights(tmp_path):
+    run, learner = start(tmp_path)
+    with learner.use_ema():
+        with pytest.raises(raftdiff.ConfigError, match="use_ema"):
+            take_round(run, learner)
+        with pytest.raises(raftdiff.ConfigError, match="use_ema"):
+            learner.save(tmp_path / "learner.safetensors")
+
+
+def test_schedule_that_has_ended_takes_no_further_round(tmp_path):
+    run, learner = start(tmp_path, rounds=1, training={"schedule": "linear"})
+    with torch.no_grad():  # as in a caller's sampling loop
+        take_round(run, learner)
+    with pytest.raises(raftdiff.ConfigError, match="training.schedule"):
+        take_round(run, learner)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -13,13 +13,13 @@ from accelerate import Accelerator
 from raftdiff.config.schema import RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Policy
-from raftdiff.core.reward import Reward, WeightedReward
+from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Evaluation, PairedEvaluation, Prompt, Sample
+from raftdiff.loop.arguments import RewardLike, as_prompts, as_rewards
 from raftdiff.loop.context import Context
 from raftdiff.loop.generation import count_stored, make_evaluation_jobs, run_jobs
 from raftdiff.loop.log_ratios import compute_text_log_ratios
 from raftdiff.loop.reward_values import compute_reward_values
-from raftdiff.reward_models.function import FunctionReward
 from raftdiff.reward_models.scoring import BatchedFeatures, mask_inapplicable
 from raftdiff.runtime.batches import explain_out_of_memory
 from raftdiff.runtime.distributed import shared_temporary_directory
@@ -33,8 +33,6 @@ from raftdiff.verdict.validity import check_any_valid, check_finite
 from raftdiff.verdict.verdict import Verdict, judge_model
 
 from .distances import DistanceCollector, read_signatures
-
-RewardLike = WeightedReward | Reward | Callable
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,11 +71,11 @@ def evaluate(
     seeds_per_prompt: int | None = None,
     seed: int | None = None,
     guidance_scales: Sequence[float] = (),
-    round: int = 1,
-    base: Sequence[Evaluation] = (),
-    is_offline: bool = False,
+    round: int | None = None,
     folder: str | Path | None = None,
+    is_offline: bool = False,
     context: Context | None = None,
+    base: Sequence[Evaluation] = (),
 ) -> PolicyEvaluation:
     """Compare a policy with its base model on the same prompts and seeds, and judge it. All processes must call this.
 
@@ -93,18 +91,19 @@ def evaluate(
         seeds_per_prompt: the number of samples for each prompt, instead of `evaluation.seeds_per_prompt`.
         seed: fixes the seeds of the samples, instead of `config.seed`.
         guidance_scales: those to evaluate at, instead of `evaluation.guidance_scales` or else the policy's own.
-        round: the number under which the policy's samples are stored and reported. 0 evaluates only the base model.
-        base: the `base` of an earlier result with these prompts and seeds, which is then not evaluated again.
+        round: the number under which the policy's samples are stored and reported, by default 1. With 0, only the base
+            model is evaluated.
+        folder: where to keep the samples and scores, instead of a temporary folder. Those that it has for the base
+            model or for `round` are reused, by the name of their reward. So each model needs its own `round`.
         is_offline: whether the policy was trained on data instead of the rewards. See `Evaluation.is_offline`.
-        folder: where to keep the samples and scores, instead of a temporary folder. Those that it has for this `round`
-            or for the base model are reused, so give each model its own `round`.
-        context: the processes, progress display and stop request of a run in progress.
+        context: in a run, its processes, progress display and stop request.
+        base: in a run, its evaluations of the base model on these prompts and seeds.
 
     Returns:
         The evaluations of both models, and the verdict.
 
     Raises:
-        ConfigError: there are no prompts, two rewards have the same name, or `folder` was used with another `seed`.
+        ConfigError: a prompt or the name of a reward is repeated, or `folder` lacks a `round` or has another `seed`.
         SamplingError: a model generates NaN, or the base model no valid sample.
         ScoringError: a reward failed on more samples than `max_failed` allows.
 
@@ -114,18 +113,21 @@ def evaluate(
         >>> result.verdict.kind  # nothing has been trained
         'unchanged'
     """
-    if not prompts:
-        raise ConfigError("evaluate(): there are no prompts")
+    if folder and round is None:
+        raise ConfigError("evaluate(): `folder` reuses its samples, so pass a `round` that only this model has")
+    if base and context is None:
+        raise ConfigError("evaluate(): `base` is for runs; to reuse the samples of the base model, pass a `folder`")
+    round = 1 if round is None else round
     config = config or RunConfig.model_validate({"model": {"modality": policy.modality}})
-    trained = [_as_weighted(reward) for reward in rewards]
-    held_out = [_as_weighted(reward) for reward in held_out_rewards]
+    trained = as_rewards(rewards)
+    held_out = as_rewards(held_out_rewards)
     if context is None:
         config = _name_rewards(config, trained, held_out)
         accelerator = Accelerator()
         context = Context(config=config, accelerator=accelerator, batcher=make_probe_batcher(config, accelerator))
     seeds_per_prompt = seeds_per_prompt or config.evaluation.seeds_per_prompt
     jobs = make_evaluation_jobs(
-        [Prompt(text=prompt) if isinstance(prompt, str) else prompt for prompt in prompts],
+        as_prompts(prompts),
         seeds_per_prompt,
         seed=config.seed if seed is None else seed,
         sizes=config.sampling.sizes,
@@ -142,12 +144,6 @@ def evaluate(
         aligned = evaluator.evaluate(round, base) if round else base
     pair = PairedEvaluation(round=round, seeds_per_prompt=seeds_per_prompt, base=tuple(base), aligned=tuple(aligned))
     return PolicyEvaluation(config=config, pair=pair)
-
-
-def _as_weighted(reward: RewardLike) -> WeightedReward:
-    if isinstance(reward, WeightedReward):
-        return reward
-    return WeightedReward(reward=reward if isinstance(reward, Reward) else FunctionReward(reward))
 
 
 def _name_rewards(

@@ -32,13 +32,25 @@ def test_weight_of_a_reward_decides_the_verdict():
 def test_more_seeds_reuse_the_samples_in_the_folder(tmp_path):
     policy = make_policy(0.5)
     for num_seeds in (3, 2, 4):
-        result = raftdiff.evaluate(policy, [redness], PROMPTS, seeds_per_prompt=num_seeds, folder=tmp_path)
+        result = raftdiff.evaluate(policy, [redness], PROMPTS, seeds_per_prompt=num_seeds, round=1, folder=tmp_path)
         assert len(result.aligned[0].per_sample["redness"]) == num_seeds * len(PROMPTS)
     assert policy.passes == 2 * 4 * len(PROMPTS)
     with pytest.raises(raftdiff.ConfigError, match="another seed"):
-        raftdiff.evaluate(policy, [redness], PROMPTS, seed=1, folder=tmp_path)
+        raftdiff.evaluate(policy, [redness], PROMPTS, seed=1, round=1, folder=tmp_path)
 
 
-def test_rewards_of_one_name_are_rejected():
-    with pytest.raises(raftdiff.ConfigError, match="own name"):
-        raftdiff.evaluate(make_policy(0.5), [redness], PROMPTS, held_out_rewards=[redness])
+@pytest.mark.parametrize(
+    ("arguments", "hint"),
+    [
+        ({"held_out_rewards": [redness]}, "own name"),
+        ({"rewards": redness}, "no list"),
+        ({"rewards": ["clip"]}, "run.rewards"),
+        ({"prompts": "a cat"}, "no list"),
+        ({"prompts": ["a cat", "a dog", "a cat"]}, "'a cat' is listed twice"),
+        ({"folder": "samples"}, "`round`"),
+        ({"base": [None]}, "`folder`"),
+    ],
+)
+def test_arguments_that_would_give_a_wrong_result_are_rejected(arguments, hint):
+    with pytest.raises(raftdiff.ConfigError, match=hint):
+        raftdiff.evaluate(make_policy(0.5), **{"rewards": [redness], "prompts": PROMPTS} | arguments)

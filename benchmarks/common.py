@@ -12,8 +12,8 @@ import numpy as np
 
 from raftdiff.assembly.build import build
 from raftdiff.assembly.devices import build_accelerator, resolve_device, resolve_dtypes
-from raftdiff.assembly.resolve import create_algorithm, resolve
-from raftdiff.assembly.triggers import resolve_triggers
+from raftdiff.assembly.prompts import resolve_with_prompts
+from raftdiff.assembly.resolve import resolve
 from raftdiff.config.comparison import merge_settings
 from raftdiff.config.loading import diff_configs, load_preset, load_saved_config, parse_config
 from raftdiff.config.schema import RunConfig
@@ -121,8 +121,7 @@ def configure_preset(preset: str, output: str, name: str, changes: Mapping[str, 
 
 def run_or_resume(config: RunConfig, rewards: Mapping[str, Reward] | None = None) -> Result:
     """Train a run, or resume it from its folder. `rewards` are objects for names that are not registered."""
-    config = resolve(config)
-    config = resolve_triggers(config, create_algorithm(config))
+    config, _, _ = resolve_with_prompts(config)
     config = resolve_dtypes(
         config, resolve_device(config, build_accelerator(config)), reward_objects=rewards or {}, allow_code=True
     )

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Evaluation, PairedEvaluation, Prompt, RoundReport, Sample
 from raftdiff.verdict.evaluation import summarize_evaluation
@@ -26,8 +27,8 @@ from .common import HelpFormatter, print_table
 
 PROMPT_VARIANCE = 0.3  # the fraction of the variance that is between prompts
 SEEDS_PER_PROMPT = 2
-CONFIG = RunConfig.model_validate(
-    {"rewards": [{"name": "score"}], "evaluation": {"seeds_per_prompt": SEEDS_PER_PROMPT}}
+CONFIG = fill_rounds(
+    RunConfig.model_validate({"rewards": [{"name": "score"}], "evaluation": {"seeds_per_prompt": SEEDS_PER_PROMPT}})
 )
 
 SCORES: dict[str, Callable[[np.ndarray], np.ndarray]] = {  # from standard normal values

@@ -81,6 +81,7 @@ TABLE = {
 SHORT_CASES = ("unet", "transformer")
 """The models of `configure_short_case`."""
 OTHER_ALGORITHMS = ["raft", "reward-gradient"]  # of the other cases
+NUM_ROUNDS = 4  # of the cases that are not a model with a task
 ROUND_IMAGES = 64
 LARGE_ROUND_VERSIONS = ("0.4.0", "0.5.0")  # which also had no final evaluation
 OLD_ROUND_IMAGES = 128  # in their presets
@@ -134,7 +135,8 @@ def describe_toy_model(guidance_scale: float) -> dict[str, Any]:
     preset = load_preset("shapes-aesthetic")
     return {
         "model": "shapes",
-        "prompts": preset.prompts.source,
+        "rounds": NUM_ROUNDS,
+        "prompts": {"source": preset.prompts.source, "per_round": 32},
         "rewards": TOY_REWARDS,
         "sampling": {
             "num_inference_steps": 10,
@@ -142,7 +144,12 @@ def describe_toy_model(guidance_scale: float) -> dict[str, Any]:
             "samples_per_prompt": 4,
             "batch_size": 64,
         },
-        "evaluation": {"prompts": preset.evaluation.prompts, "every": 4, "held_out_rewards": ["shapes-oracle"]},
+        "evaluation": {
+            "prompts": preset.evaluation.prompts,
+            "every": 4,
+            "num_interim_prompts": None,
+            "held_out_rewards": ["shapes-oracle"],
+        },
     }
 
 
@@ -156,7 +163,7 @@ def describe_task(task: str) -> dict[str, Any]:
         return {
             "prompts": {"source": []},
             "rewards": [{"name": "jpeg", "options": {"sign": 1}}],
-            "sampling": {"num_inference_steps": 16},
+            "sampling": {"num_inference_steps": 16, "batch_size": 8},
             "evaluation": {"seeds_per_prompt": 16, "held_out_rewards": [SHARPNESS]},
         }
     settings = describe_toy_model(5.0)
@@ -167,12 +174,15 @@ def describe_task(task: str) -> dict[str, Any]:
     settings["evaluation"]["held_out_rewards"].append("shapes-rating")
     if task == "counting":  # prompts for two or three objects, and the oracle's fraction of checks as the reward
         fully_right = {"name": "shapes-oracle", "label": FULLY_RIGHT, "weight": 0, "options": {"strict": True}}
-        settings["prompts"] = datasets.COUNTING_PROMPTS
+        settings["prompts"] = {"source": datasets.COUNTING_PROMPTS}
         settings["rewards"] = ["shapes-oracle", fully_right]
         prompts = datasets.HELD_OUT_COUNTING_PROMPTS
-        settings["evaluation"] = {"prompts": prompts, "seeds_per_prompt": 4, "held_out_rewards": [TOY_CLIP]}
-    if isinstance(settings["prompts"], str):
-        settings["prompts"] = {"source": settings["prompts"]}
+        settings["evaluation"] = {
+            "prompts": prompts,
+            "seeds_per_prompt": 4,
+            "num_interim_prompts": None,
+            "held_out_rewards": [TOY_CLIP],
+        }
     return settings
 
 
@@ -217,7 +227,7 @@ def describe_photos() -> dict[str, Any]:
         "model": demo["model"],
         "prompts": demo["prompts"],
         "rewards": demo["rewards"],
-        "sampling": {"num_inference_steps": 10, "samples_per_prompt": 32},
+        "sampling": {"num_inference_steps": 10, "samples_per_prompt": 32, "batch_size": 8},
         "evaluation": {"seeds_per_prompt": 16, "held_out_rewards": [classifier]},
     }
 
@@ -351,6 +361,8 @@ def measure(case: str, algorithm: str, seed: int, version: str, args: Namespace)
     settings |= describe_case(case, algorithm, output, args.images, round_images)
     if case.rpartition("-")[2] in TASTES and not is_old:
         settings["evaluation"]["every"] = math.ceil(TASTE_EVALUATION_IMAGES / (round_images or ROUND_IMAGES))
+    if is_old:
+        settings["evaluation"].pop("num_interim_prompts", None)  # they always take all prompts
     settings = merge_settings(settings, {} if is_old else WITHOUT_OTHER_PROMPTS)
     for assignment in args.set:
         key, _, text = assignment.partition("=")
@@ -373,7 +385,7 @@ def measure_option(name: str, seed: int, output: Path) -> Result:
     """Run or resume a row of `benchmarks.options`. Only its last round is evaluated."""
     option = options.OPTIONS[name]
     if option.case == "rings":
-        settings = describe_rings(output) | {"rounds": RunConfig().rounds}
+        settings = describe_rings(output) | {"rounds": NUM_ROUNDS}
         settings["references"] = {"path": settings["references"], "trigger": options.TRIGGER, "eval_fraction": 0}
     else:
         settings = describe_short_case(option.case, output)

@@ -59,7 +59,7 @@ CASES: dict[str, dict[str, Any]] = {
     "gift": {
         "model": {"path": "google/ddpm-cifar10-32", "scheduler": "DPMSolverMultistepScheduler"},
         "prompts": ["a photo"],  # neither the model nor a reward reads it
-        "sampling": {"num_inference_steps": 10, "samples_per_prompt": 24},
+        "sampling": {"num_inference_steps": 10, "samples_per_prompt": 24, "batch_size": 8},
         "evaluation": {"seeds_per_prompt": 16},
     },
 }

@@ -76,7 +76,15 @@ def describe_case(case: str) -> dict[str, Any]:
     if case in TOY_TASTES:
         prompts = load_preset("shapes-aesthetic").evaluation.prompts
         judges = [TOY_TASTES[case], ADHERENCE]
-        return {"evaluation": {"prompts": prompts, "every": 4, "held_out_rewards": judges, "other_prompts": []}}
+        return {
+            "evaluation": {
+                "prompts": prompts,
+                "every": 4,
+                "seeds_per_prompt": 2,
+                "held_out_rewards": judges,
+                "other_prompts": [],
+            }
+        }
     if case != "content":
         raise SystemExit(f"unknown case {case}; choose from {', '.join(TOY_TASTES)}, content")
     photos = describe_photos()
@@ -86,7 +94,7 @@ def describe_case(case: str) -> dict[str, Any]:
         "model": photos["model"],
         "prompts": photos["prompts"],
         "rounds": 2,
-        "sampling": {"num_inference_steps": 10, "samples_per_prompt": 16},
+        "sampling": {"num_inference_steps": 10, "samples_per_prompt": 16, "batch_size": 8},
         "evaluation": {"every": 2, "seeds_per_prompt": 16, "held_out_rewards": [voter]},
     }
 

@@ -64,7 +64,8 @@ def main() -> None:
         name="my-reward",
         rounds=4,
         prompts_per_round=8,
-        sampling={"batch_size": 64, "num_inference_steps": 16, "guidance_scale": 1.0},
+        evaluation={"every": 1, "num_interim_prompts": None},
+        sampling={"samples_per_prompt": 8, "batch_size": 64, "num_inference_steps": 16, "guidance_scale": 1.0},
     )
     print(result.verdict.message)
     print(result.report_path)

@@ -11,5 +11,6 @@ rewards: [{name: clip, options: {model: shapes}}]
 sampling: {samples_per_prompt: 8, batch_size: 64, num_inference_steps: 16, guidance_scale: 1.5}
 evaluation:
   every: 2
+  num_interim_prompts: null
   prompts: shapes:all/48/42
   held_out_rewards: [{name: shapes-oracle}]

@@ -9,7 +9,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from raftdiff.assembly.build import build
 from raftdiff.assembly.prompts import inspect_pipeline
@@ -46,8 +46,8 @@ def align(
     reward: str | Callable | Reward | Sequence[Any] | Mapping[Any, float] = "clip",
     *,
     references: str | Path | Mapping[str, object] | None = None,
-    rounds: int = _DEFAULTS.rounds,
-    prompts_per_round: int | None = _DEFAULTS.prompts.per_round,
+    rounds: int | Literal["auto"] = _DEFAULTS.rounds,
+    prompts_per_round: int | Literal["auto"] | None = _DEFAULTS.prompts.per_round,
     held_out: PromptSource | None = None,
     held_out_rewards: Sequence[str | Callable | Reward] = (),
     tokenizer: object = None,
@@ -67,7 +67,7 @@ def align(
 
     The LoRA of an earlier call is removed first. To train it further, pass it as `adapter.init_from`:
 
-        result = align(pipe, ["a red circle", ...], reward="clip", rounds=4)
+        result = align(pipe, ["a red circle", ...], reward="clip")
         result = align(pipe, ["a red circle", ...], reward=my_function, adapter={"init_from": result.lora_path})
         fresh_pipe.load_lora_weights(result.lora_path)
 
@@ -90,7 +90,8 @@ def align(
             name, so trl's `f(prompts, completions, **kwargs)` works too (docs/rewards.md#your-own-function).
         references: a folder of example images to resemble, or the settings of the section `references`. This adds
             `reference-similarity` to the rewards, and holds out some examples as a judge (docs/example-images.md).
-        rounds: number of rounds of sampling, scoring and training.
+        rounds: number of rounds of sampling, scoring and training. By default, RAFT on images takes 48 rounds of about
+            64 images, as the presets do, and language models take 4 rounds of 256 texts (docs/recipe.md#rounds).
         prompts_per_round: maximum number of prompts in each round; None for all. Rounds go through the whole list
             before any prompt repeats.
         held_out: prompts for evaluation. By default, a fifth of `prompts` is held out (at most 48) if there are at

@@ -10,6 +10,7 @@ from raftdiff.app.runs import RunFolder, get_by_name, get_mtime
 from raftdiff.app.security import DOWNLOAD_URL
 from raftdiff.app.training.templates import get_goal
 from raftdiff.app.workspace import Workspace
+from raftdiff.assembly.resolve import resolve
 from raftdiff.core.errors import ConfigError
 from raftdiff.loop.folder.new_run_advice import check_run_format
 from raftdiff.reporting.charts import draw_charts
@@ -144,7 +145,7 @@ class LoraTab:
         check_run_format(run.path)
         if run.rounds_done < run.config.rounds and not (run.config.minutes or self.queue.was_stopped(run.name)):
             raise ConfigError(f"{run.name} ended early, and would do so again; its log says why. Train a new LoRA")
-        return run.rounds_done + run.given_config.rounds
+        return run.rounds_done + resolve(run.given_config).rounds
 
 
 def describe_stage(stage: Stage | None) -> str:

@@ -27,6 +27,7 @@ from raftdiff.app.training.form import (
 )
 from raftdiff.app.training.templates import ConfigTemplates
 from raftdiff.app.workspace import Workspace
+from raftdiff.assembly.resolve import resolve
 from raftdiff.assembly.triggers import AmbiguousTriggerError, format_candidates
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import RaftdiffError
@@ -253,7 +254,8 @@ class StartTab:
     def _render_estimate(self, form: Form) -> str:
         try:
             config = self._read_form(form)
-            if config.rounds > MAX_LIVE_ROUNDS or config.sampling.samples_per_prompt > MAX_LIVE_SAMPLES_PER_PROMPT:
+            resolved = resolve(config)
+            if resolved.rounds > MAX_LIVE_ROUNDS or resolved.sampling.samples_per_prompt > MAX_LIVE_SAMPLES_PER_PROMPT:
                 return pages.render_status("This run is too large for a live estimate. Measure it instead.")
             return self._render_plan(form, config, self.live_estimator.estimate(config))
         except RaftdiffError as error:  # common while the user types, so it is not a pop-up

@@ -17,6 +17,7 @@ from raftdiff.assembly.resolve import resolve
 from raftdiff.assembly.rewards import get_requirement
 from raftdiff.assembly.triggers import resolve_triggers
 from raftdiff.config.loading import list_presets, load_config, load_preset, parse_config
+from raftdiff.config.open_settings import fill_open_settings
 from raftdiff.config.overrides import set_setting
 from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError
@@ -105,7 +106,8 @@ class ConfigTemplates:
             overrides["sampling"] = templates[0].sampling
             overrides["prompts.source"] = templates[0].prompts.source
             overrides["evaluation.prompts"] = templates[0].evaluation.prompts
-        return _override(preset, overrides)
+        config = _override(preset, overrides)
+        return fill_open_settings(config, {"sampling.samples_per_prompt": preset.sampling.samples_per_prompt})
 
     def derive_run(self, template: RunConfig, name: str, overrides: Mapping[str, object]) -> RunConfig:
         """Apply settings by dotted key to a template, and validate the new run without loading weights.

@@ -11,6 +11,7 @@ from raftdiff.app.arena.arena import HELD_OUT_FRACTION, NUM_BLIND_VOTES, Arena
 from raftdiff.app.arena.votes import Vote
 from raftdiff.app.models import BASE
 from raftdiff.assembly.prompts import MAX_HELD_OUT
+from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import load_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError, RaftdiffError
@@ -57,7 +58,7 @@ def start_vote_run(arena: Arena, templates: ConfigTemplates, queue: TrainingQueu
         "model": model,
         "model.gradient_checkpointing": model.gradient_checkpointing or template.model.gradient_checkpointing,
         "data": {"path": str(path), "uncaptioned": "empty"},  # an unconditional model has no captions
-        **_choose_prompt_settings(arena, template),
+        **_choose_prompt_settings(arena, resolve(template)),
         "sampling.num_inference_steps": arena.settings.steps,
         "sampling.guidance_scale": arena.settings.guidance,
     }

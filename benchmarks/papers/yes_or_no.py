@@ -74,10 +74,10 @@ def train_rewards(folder: Path) -> Path:
         name="samples",
         output=str(folder),
         rounds=1,
-        prompts=TRAIN_PROMPTS,
+        prompts={"source": TRAIN_PROMPTS, "per_round": None},
         sampling={"samples_per_prompt": 4, "num_inference_steps": 10, "guidance_scale": 1.5},
         training={"steps": 1},
-        evaluation={"other_prompts": []},  # only the samples of this run are used
+        evaluation={"seeds_per_prompt": 2, "other_prompts": []},  # only the samples of this run are used
         tracker="none",
     )
     principles = [
@@ -103,7 +103,7 @@ def build_config(output: str, seeds: Sequence[int], models_dir: Path) -> Compare
     ]
     base = {
         "rounds": 2,
-        "prompts": TRAIN_PROMPTS,
+        "prompts": {"source": TRAIN_PROMPTS, "per_round": None},
         "rewards": rewards,
         "sampling": {"samples_per_prompt": 8, "batch_size": 48, "num_inference_steps": 10, "guidance_scale": 1.5},
         "training": {"target_drift": 0.1, "timesteps": "balanced"},  # the model is not distilled

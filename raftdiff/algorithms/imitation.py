@@ -65,6 +65,11 @@ class Imitation(Algorithm):
     same. Runs with a teacher turn it on. `true` is the paper's."""
 
     @classmethod
+    def takes_small_rounds(cls, config: RunConfig) -> bool:
+        """Return True with a baseline, without which a long run degrades. See `Algorithm.takes_small_rounds`."""
+        return cls._uses_baseline(config)
+
+    @classmethod
     def _uses_baseline(cls, config: RunConfig) -> bool:
         """Return whether a run trains an image model with a baseline."""
         # The difference between a teacher and the policy is not a bias, but what there is to learn.

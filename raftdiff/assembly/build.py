@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from accelerate import Accelerator
 
-from raftdiff.config.recipes import DISTILLED_TARGET_DRIFT
+from raftdiff.config.recipes import DISTILLED_TARGET_DRIFT, fill_rounds
 from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.policy import Sampler
@@ -48,10 +48,17 @@ from .devices import (
     resolve_device,
     resolve_dtypes,
 )
-from .prompts import build_other_prompts, build_prompts
-from .resolve import resolve, resolve_data, resolve_held_out_examples, resolve_regularization_data, trains_on_references
+from .prompts import build_other_prompts, resolve_with_prompts
+from .resolve import (
+    create_algorithm,
+    resolve,
+    resolve_data,
+    resolve_held_out_examples,
+    resolve_regularization_data,
+    trains_on_references,
+)
 from .rewards import as_reward, build_reward
-from .triggers import describe_triggers, read_lora_header, resolve_triggers
+from .triggers import describe_triggers, read_lora_header
 from .user_data import RegularizedData, count_regularized, find_user_data, read_user_data
 
 if TYPE_CHECKING:
@@ -109,15 +116,14 @@ def build(
         config = config.model_copy(update={"model": config.model.model_copy(update={"training_adapter": None})})
 
     # Checks and inputs that need no weights.
-    config = resolve(config, allow_code=allow_code)
     accelerator = build_accelerator(config)
     check_shared_folder(accelerator, config.folder.parent)
     sharded = should_shard(accelerator)
-    algorithm = check_run(
-        config, pipeline=pipeline, reward_objects=reward_objects, sharded=sharded, allow_code=allow_code
-    )
-    config = resolve_triggers(config, algorithm)
-    prompts, held_out = build_prompts(config, pipeline, trains=trains, trains_on_prompts=algorithm.trains_on != "data")
+    resolved = resolve(config, allow_code=allow_code)
+    check_run(resolved, pipeline=pipeline, reward_objects=reward_objects, sharded=sharded, allow_code=allow_code)
+    config, prompts, held_out = resolve_with_prompts(config, pipeline, trains=trains, allow_code=allow_code)
+    algorithm = create_algorithm(config, allow_code=allow_code)
+    display.on_config(config)
     other_prompts = build_other_prompts(config, held_out, pipeline)
     coverage = check_reward_coverage(config, algorithm, prompts, held_out, reward_objects, allow_code=allow_code)
     device = resolve_device(config, accelerator, None if sharded else pipeline)
@@ -475,7 +481,7 @@ def build_sampler(config: RunConfig, pipeline: Any, *, device: torch.device | No
     Raises:
         ConfigError: a setting is incompatible with the model.
     """
-    return POLICIES.load(config.model.modality).sampler_class.from_config(config, pipeline, device=device)
+    return POLICIES.load(config.model.modality).sampler_class.from_config(fill_rounds(config), pipeline, device=device)
 
 
 def build_policy(
@@ -507,4 +513,4 @@ def build_policy(
 
         policy_class = ServedPolicy
     options = {"value_head": True} if value_head else {}  # not every policy takes this argument
-    return policy_class.from_config(config, pipeline, device=device, check_base=check_base, **options)
+    return policy_class.from_config(fill_rounds(config), pipeline, device=device, check_base=check_base, **options)

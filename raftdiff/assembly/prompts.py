@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 import logging
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Literal, NamedTuple
@@ -15,6 +16,9 @@ from raftdiff.data.input_images import check_mask
 from raftdiff.data.prompts import PromptSource, load_prompts
 from raftdiff.data.triggers import add_trigger
 from raftdiff.functional.seeds import take_evenly
+
+from .resolve import create_algorithm, resolve
+from .triggers import resolve_triggers
 
 logger = logging.getLogger(__name__)
 
@@ -73,6 +77,31 @@ def inspect_pipeline(model: ModelConfig, pipeline: object) -> PipelineSignature 
         image_arguments=list_image_arguments(pipeline_class),
         required_images=list_required_images(pipeline or pipeline_class),
     )
+
+
+def resolve_with_prompts(
+    config: RunConfig,
+    pipeline: object = None,
+    *,
+    trains: bool = True,
+    inspect: InspectFn = inspect_pipeline,
+    allow_code: bool = False,
+) -> tuple[RunConfig, list[Prompt], list[Prompt]]:
+    """Resolve the settings as they were given, with the triggers and the number of the run's prompts.
+
+    The arguments and errors are those of `build_prompts`, `resolve` and `resolve_triggers`.
+
+    Returns:
+        The settings that the run uses, its training prompts and its evaluation prompts.
+    """
+    algorithm = create_algorithm(config, allow_code=allow_code)
+    config = resolve_triggers(config, algorithm)
+    prompts, held_out = build_prompts(
+        config, pipeline, trains=trains, trains_on_prompts=algorithm.trains_on != "data", inspect=inspect
+    )
+    num_prompts = len(prompts) if trains else math.inf
+    config = resolve(config, num_prompts=num_prompts, num_held_out=len(held_out), allow_code=allow_code)
+    return config, prompts, held_out
 
 
 def build_prompts(

@@ -1,13 +1,15 @@
 """Turn the settings as they were given into those that a run uses and saves.
 
-A setting takes the first value that it finds: the user's, that of the algorithm's recipe, or the one in `DEFAULTS`.
-Both are in raftdiff/config/recipes.py.
+The rounds are chosen first. Any other setting takes the first value that it finds: the user's, that of the algorithm's
+recipe, or the one in `DEFAULTS`. All of these are in raftdiff/config/recipes.py.
 """
 
 from __future__ import annotations
 
+import math
+
 from raftdiff.config.open_settings import fill_open_settings, list_default_options
-from raftdiff.config.recipes import DEFAULTS
+from raftdiff.config.recipes import DEFAULTS, fill_rounds
 from raftdiff.config.schema import (
     DEFAULT_REWARDS,
     REFERENCE_REWARD,
@@ -32,13 +34,17 @@ REFERENCE_JUDGE = RewardConfig(
 )
 
 
-def resolve(config: RunConfig, *, allow_code: bool = False) -> RunConfig:
+def resolve(
+    config: RunConfig, *, num_prompts: float = math.inf, num_held_out: float = math.inf, allow_code: bool = False
+) -> RunConfig:
     """Choose the settings that a run leaves open. This reads no files, and gives the same result on every machine.
 
     What depends on the GPU is chosen later, by `resolve_dtypes` and `fit_memory`.
 
     Args:
         config: the settings as they were given.
+        num_prompts: the number of training prompts. By default there are enough; `resolve_with_prompts` counts them.
+        num_held_out: the same for the evaluation prompts.
         allow_code: whether names like `module:Class` may be imported.
 
     Returns:
@@ -51,6 +57,10 @@ def resolve(config: RunConfig, *, allow_code: bool = False) -> RunConfig:
     algorithm_class = ALGORITHMS.load(config.algorithm.name, allow_code=allow_code)
     options = _validate_algorithm_options(config, algorithm_class, allow_missing=True)
     given = config.model_copy(update={"algorithm": config.algorithm.model_copy(update={"options": options})})
+    # A reward that is fitted to a few votes is exploited in a long run.
+    small = algorithm_class.takes_small_rounds(fill_rounds(given)) and not given.vote_reward
+    given = fill_rounds(given, small=small, num_prompts=num_prompts, num_held_out=num_held_out)
+    config = given.model_copy(update={"algorithm": config.algorithm})
     for recipe in (algorithm_class.recipe(given), DEFAULTS):
         values = {key: value(given) if callable(value) else value for key, value in recipe.items()}
         config = fill_open_settings(config, values)

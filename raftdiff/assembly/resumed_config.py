@@ -7,11 +7,13 @@ from pathlib import Path
 
 from raftdiff.config.loading import (
     diff_configs,
+    keep_default_rounds,
     load_checkpoint_config,
     load_given_config,
 )
 from raftdiff.config.open_settings import reopen_settings
 from raftdiff.config.paths import differs_only_in_paths, list_working_directories, make_paths_absolute
+from raftdiff.config.recipes import ROUND_SETTINGS
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.loop.folder.initial_lora import restore_initial_lora
@@ -25,7 +27,7 @@ def prepare_resume(config: RunConfig, *, allow_code: bool = False) -> RunConfig:
     """Return the settings with which to `build` a run that resumes.
 
     Values that the run has derived are open again, so that they follow an edit as they would in a new run. The run
-    keeps the LoRA that it started from.
+    keeps its rounds, and the LoRA that it started from.
 
     Args:
         config: the settings to resume with, such as those of the run's config.yaml.
@@ -33,6 +35,7 @@ def prepare_resume(config: RunConfig, *, allow_code: bool = False) -> RunConfig:
     """
     if not config.paths.has_run:  # resuming reports that
         return config
+    config = keep_default_rounds(config)
     try:
         given = _relocate_algorithm(load_given_config(config.paths), config)
     except ConfigError as error:
@@ -44,7 +47,7 @@ def prepare_resume(config: RunConfig, *, allow_code: bool = False) -> RunConfig:
     chosen = {key for key, (old, _) in diff_configs(given, resolved).items() if old in (None, "auto")}
     added_options = resolved.algorithm.options.keys() - given.algorithm.options.keys()
     chosen |= {f"algorithm.options.{name}" for name in added_options}  # including those that are None
-    derived = _filter_reproducible(previous, chosen, allow_code)
+    derived = _filter_reproducible(previous, chosen - set(ROUND_SETTINGS), allow_code)
     edits = diff_configs(previous, config)
     config = reopen_settings(config, derived - edits.keys())
 

@@ -16,6 +16,7 @@ from raftdiff.config.comparison import load_compare_config
 from raftdiff.config.loading import PRESETS_DIR, load_preset, load_saved_config, validate_settings
 from raftdiff.config.overrides import format_generation_settings, override_config, read_run_config
 from raftdiff.config.paths import find_unused_name
+from raftdiff.config.recipes import SEEDS_PER_PROMPT
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
@@ -82,7 +83,7 @@ def demo(args: Namespace, console: Console) -> None:
     name = find_unused_name(args.output, preset.name)
     config = preset.model_copy(update={"name": name, "output": args.output, "seed": args.seed})
     if preset.name == "demo":  # further seeds would add a third to a newcomer's wait
-        config = override_config(config, evaluation={"max_final_seeds": config.evaluation.seeds_per_prompt})
+        config = override_config(config, evaluation={"max_final_seeds": SEEDS_PER_PROMPT})
     console.print(DEMO_GOALS[args.task], soft_wrap=True)
     result = _train_and_print(config, console)
     diversity = result.aligned[0].metrics["diversity"].mean / result.base[0].metrics["diversity"].mean

@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from importlib import resources
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, TypeVar, get_args
 
@@ -18,8 +19,9 @@ from raftdiff.core.fields import BaseConfig
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.core.suggestions import find_closest_name, suggest_name
 
-from .open_settings import close_triggers
-from .schema import RunConfig, ServerConfig, get_field_modality
+from .open_settings import close_triggers, fill_open_settings
+from .recipes import ROUND_SETTINGS, fill_rounds
+from .schema import AUTO, RunConfig, ServerConfig, get_field_modality
 from .yaml_io import dump_yaml, parse_yaml, read_yaml
 
 logger = logging.getLogger(__name__)
@@ -79,13 +81,13 @@ def load_saved_config(path: Path) -> RunConfig:
     """
     values = _read_mapping(path)
     if _pop_format(values, path) == RUN_FORMAT:
-        return parse_config(values, where=str(path))
+        return fill_rounds(parse_config(values, where=str(path)))
     match values:
         case {"training": {"target_drift": _}, "evaluation": dict(evaluation)}:  # saved since 0.4.0
             _drop_removed_settings(values)
             if evaluation.get("min_diversity") is None:  # null is no longer valid
                 evaluation.pop("min_diversity", None)
-            return close_triggers(parse_config(values, where=str(path)))
+            return fill_rounds(close_triggers(parse_config(values, where=str(path))))
     raise ConfigError(
         f"{path} is from raftdiff 0.3.0 or earlier, whose runs this version cannot open. Its LoRA files still load: "
         "in diffusers or peft, as adapter.init_from, and with --lora if you copy them out of the run folder"
@@ -116,6 +118,24 @@ def load_checkpoint_config(paths: RunPaths) -> RunConfig | None:
         with suppress(ConfigError):  # resuming reports corrupt checkpoints
             return load_saved_config(RunPaths(checkpoint).config)
     return None
+
+
+def load_default_rounds(paths: RunPaths) -> dict[str, object]:
+    """Return the values with which a run last trained, for the `ROUND_SETTINGS` that it was not given.
+
+    Raises:
+        ConfigError: as in `load_saved_config`.
+    """
+    given = load_given_config(paths)
+    used = load_checkpoint_config(paths) or load_saved_config(paths.config)
+    return {key: attrgetter(key)(used) for key in ROUND_SETTINGS if attrgetter(key)(given) == AUTO}
+
+
+def keep_default_rounds(config: RunConfig) -> RunConfig:
+    """Give the rounds that are `auto` the values that the run in `config.folder` has chosen, if there is one."""
+    with suppress(ConfigError):  # resuming reports corrupt settings
+        return fill_open_settings(config, load_default_rounds(config.paths))
+    return config
 
 
 def has_earlier_format(paths: RunPaths) -> bool:
@@ -159,6 +179,9 @@ def _read_mapping(path: Path | str) -> dict[str, Any]:
     values = read_yaml(path, if_missing="`raftdiff show-config --preset demo > run.yaml` writes one")
     if not isinstance(values, dict):
         raise ConfigError(f"{path}: expected a mapping of settings, found {type(values).__name__}")
+    match values:
+        case {"model": {"modality": "text"}, "sampling": {"num_inference_steps": 25}}:
+            del values["sampling"]["num_inference_steps"]  # the default until 0.6.0, which wrote it for texts too
     return values
 
 

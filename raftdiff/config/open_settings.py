@@ -5,25 +5,34 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Iterable, Mapping
+from typing import TypeVar
+
+from raftdiff.core.fields import BaseConfig
 
 from .schema import RunConfig, find_inapplicable_settings
 
 _OPEN = object()
+_ConfigT = TypeVar("_ConfigT", bound=BaseConfig)
 
 
 def fill_open_settings(config: RunConfig, values: Mapping[str, object]) -> RunConfig:
     """Give each open setting its value in `values`, by dotted key, unless it does not apply to the run."""
     skipped_keys = _find_overruled_settings(config) | find_inapplicable_settings(config).keys()
     for key, value in values.items():
-        section_name, _, name = key.partition(".")
-        section = getattr(config, section_name)
-        if name.startswith("options."):
-            is_open = name.removeprefix("options.") not in section.options
-        else:
-            is_open = key not in skipped_keys and getattr(section, name) in (None, "auto")
-        if is_open:
+        if key not in skipped_keys and _is_open(config, key):
             config = _replace_setting(config, key, value)
     return config
+
+
+def _is_open(section: BaseConfig, key: str) -> bool:
+    name, _, inner_key = key.partition(".")
+    value = getattr(section, name)
+    if isinstance(value, dict):  # the options of the algorithm
+        return inner_key not in value
+    if inner_key:
+        return _is_open(value, inner_key)
+    # Where the default is `auto`, None is a choice, as in `per_round: null` for all prompts.
+    return value in (None, "auto") and value == type(section).model_fields[name].default
 
 
 def reopen_settings(config: RunConfig, keys: Iterable[str]) -> RunConfig:
@@ -33,19 +42,18 @@ def reopen_settings(config: RunConfig, keys: Iterable[str]) -> RunConfig:
     return config
 
 
-def _replace_setting(config: RunConfig, key: str, value: object) -> RunConfig:
+def _replace_setting(section: _ConfigT, key: str, value: object) -> _ConfigT:
     """Copy a configuration with one change. `_OPEN` removes an option, and resets other settings to their default."""
-    section_name, _, name = key.partition(".")
-    section = getattr(config, section_name)
-    if name.startswith("options."):
-        option = name.removeprefix("options.")
-        options = {**section.options, option: value}
-        if value is _OPEN:
-            del options[option]
-        changes: dict[str, object] = {"options": options}
+    name, _, inner_key = key.partition(".")
+    old = getattr(section, name)
+    new: object
+    if isinstance(old, dict):
+        new = {option: item for option, item in (old | {inner_key: value}).items() if item is not _OPEN}
+    elif inner_key:
+        new = _replace_setting(old, inner_key, value)
     else:
-        changes = {name: type(section).model_fields[name].default if value is _OPEN else value}
-    return config.model_copy(update={section_name: section.model_copy(update=changes)})
+        new = type(section).model_fields[name].default if value is _OPEN else value
+    return section.model_copy(update={name: new})
 
 
 def close_triggers(config: RunConfig) -> RunConfig:

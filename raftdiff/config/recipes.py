@@ -1,9 +1,10 @@
 """The defaults of each algorithm, for images and for texts. docs/recipe.md has the reasons.
 
-A setting takes the first value that it finds: the user's, that in the recipe of the run's algorithm, or that in
-`DEFAULTS`. All other settings and options have the same default for every algorithm and modality, which stands in
-schema.py or in the algorithm's class. `training.batch_size` stays open unless a recipe states it, because it depends on
-the samples of each round: it is 8, or less if the round would otherwise have too few steps.
+`fill_rounds` chooses the number and the size of the rounds first, because recipes depend on them. Any other setting
+takes the first value that it finds: the user's, that in the recipe of the run's algorithm, or that in `DEFAULTS`. All
+remaining settings and options have the same default for every algorithm and modality, which stands in schema.py or in
+the algorithm's class. `training.batch_size` stays open unless a recipe states it, because it depends on the samples of
+each round: it is 8, or less if the round would otherwise have too few steps.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 import math
 from typing import Any, cast
 
+from .open_settings import fill_open_settings
 from .schema import RunConfig
 
 Recipe = dict[str, Any]
@@ -59,6 +61,57 @@ def _count_steps_of_eight_images(config: RunConfig) -> int:
     steps_per_sample = cast(int | None, config.algorithm.options.get("steps_per_sample"))
     num_steps = config.sampling.rollout_steps or _limit_rollout_steps(config) or config.sampling.num_inference_steps
     return 8 * (steps_per_sample or math.ceil(_choose_timestep_fraction(config) * num_steps))
+
+
+# -- rounds. `Algorithm.takes_small_rounds` chooses between these two -------------------------------------------------
+
+SMALL_ROUNDS: Recipe = {  # 3,072 images, as a hard task needs
+    "rounds": 48,
+    "prompts.per_round": 16,
+    "sampling.samples_per_prompt": 4,
+    "evaluation.every": 12,
+    "evaluation.num_interim_prompts": 24,
+}
+LARGE_ROUNDS: Recipe = {
+    "rounds": 4,
+    "prompts.per_round": 32,
+    "sampling.samples_per_prompt": 8,
+    "evaluation.every": 1,
+    "evaluation.num_interim_prompts": None,
+}
+# These two do not depend on the algorithm, so that all methods of a comparison are evaluated on the same samples.
+BATCH_SIZES = {"image": 4, "text": 8}
+MIN_EVALUATION_SAMPLES = {"image": 32, "text": 0}
+SEEDS_PER_PROMPT = 2
+ROUND_SETTINGS = (*LARGE_ROUNDS, "sampling.batch_size", "evaluation.seeds_per_prompt")
+
+
+def fill_rounds(
+    config: RunConfig, *, small: bool = False, num_prompts: float = math.inf, num_held_out: float = math.inf
+) -> RunConfig:
+    """Choose the `ROUND_SETTINGS` that are `auto`. Fewer prompts get more samples each.
+
+    Args:
+        config: the settings of a run.
+        small: whether to take `SMALL_ROUNDS` instead of `LARGE_ROUNDS`.
+        num_prompts: the number of training prompts.
+        num_held_out: the number of evaluation prompts.
+    """
+    modality = config.model.modality
+    rounds = LARGE_ROUNDS
+    if small:
+        rounds = SMALL_ROUNDS | {"sampling.samples_per_prompt": _count_samples_of_small_round(config, num_prompts)}
+    num_seeds = max(SEEDS_PER_PROMPT, math.ceil(MIN_EVALUATION_SAMPLES[modality] / max(1, num_held_out)))
+    num_seeds = min(num_seeds, config.evaluation.max_final_seeds or num_seeds)
+    values = rounds | {"sampling.batch_size": BATCH_SIZES[modality], "evaluation.seeds_per_prompt": num_seeds}
+    return fill_open_settings(config, values)
+
+
+def _count_samples_of_small_round(config: RunConfig, num_prompts: float) -> int:
+    per_round: int = SMALL_ROUNDS["prompts.per_round"]
+    num_images: int = per_round * SMALL_ROUNDS["sampling.samples_per_prompt"]
+    num_winners = cast(int, config.algorithm.options.get("keep", 1))  # RAFT pairs each with a loser
+    return max(math.ceil(num_images / min(num_prompts, per_round)), 2 * num_winners)
 
 
 # -- all algorithms. `ppo`, and `sft` without example images, change none of these ------------------------------------

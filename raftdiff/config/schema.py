@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Discriminator, Field, Tag, field_validator, model_validator
 from pydantic.fields import FieldInfo
@@ -59,6 +59,14 @@ CombineMethod = Literal[
     "bernoulli-nash",
 ]
 DataColumn = Literal["image", "caption", "chosen", "rejected", "prompt", "completion"]
+
+_AUTO_OR_NUMBER = Discriminator(lambda value: "auto" if value == "auto" else "")  # no tag in error messages
+LearningRate = Annotated[Annotated[Literal["auto"], Tag("auto")] | Annotated[PositiveFloat, Tag("")], _AUTO_OR_NUMBER]
+if TYPE_CHECKING:  # `fill_rounds` replaces `auto` before a run reads any of these counts
+    AutoCount = int
+else:
+    AutoCount = Annotated[Annotated[Literal["auto"], Tag("auto")] | Annotated[PositiveInt, Tag("")], _AUTO_OR_NUMBER]
+AUTO: Any = "auto"
 
 NO_REWARD_MESSAGE = "rewards: at least one reward needs a weight other than 0"
 MIN_PRODIGY_RATE = 0.1  # a lower `training.learning_rate` was probably meant for another optimizer
@@ -272,7 +280,7 @@ class PromptsConfig(ShorthandConfig):
     `shapes:KIND/COUNT/SEED` for captions, `shapes-edit:KIND/COUNT/SEED` for editing instructions with input images, and
     `shapes-text:TASK/COUNT/SEED` for language models. A model without prompts takes `[]`, or one text for the rewards
     to read."""
-    per_round: PositiveInt | None = 32
+    per_round: AutoCount | None = AUTO
     """Maximum number of prompts in each round; `null` for all. No prompt is repeated before all have been used, and
     one whose samples [all tie](recipe.md#ties) and are not trained on skips its next three turns."""
     writer: Annotated[WriterConfig | None, IMAGE_ONLY] = None
@@ -412,11 +420,12 @@ MAX_DISTILLED_STEPS_AT_DEFAULT_GUIDANCE = 8  # the settings do not know that def
 class SamplingConfig(BaseConfig):
     """How samples are generated (`sampling`)."""
 
-    samples_per_prompt: PositiveInt = 8
-    """K: samples for each prompt in a round."""
-    batch_size: PositiveInt = 8
+    samples_per_prompt: AutoCount = AUTO
+    """K: samples for each prompt in a round. With `auto`, [small rounds](recipe.md#rounds) have about 64 images even if
+    there are fewer than 16 prompts."""
+    batch_size: AutoCount = AUTO
     """Images denoised, or completions generated, at the same time."""
-    num_inference_steps: Annotated[PositiveInt, IMAGE_ONLY] = 25
+    num_inference_steps: Annotated[PositiveInt, IMAGE_ONLY] = 20
     """Number of denoising steps."""
     rollout_steps: Annotated[PositiveInt | None, IMAGE_ONLY] = None
     """Number of denoising steps of the images that a run trains on. Evaluations take `num_inference_steps`. If absent,
@@ -453,12 +462,6 @@ class SamplingConfig(BaseConfig):
         if self.guidance_scale is None:
             return self.num_inference_steps <= MAX_DISTILLED_STEPS_AT_DEFAULT_GUIDANCE
         return self.num_inference_steps <= MAX_DISTILLED_STEPS and self.guidance_scale <= MAX_DISTILLED_GUIDANCE
-
-
-LearningRate = Annotated[
-    Annotated[Literal["auto"], Tag("auto")] | Annotated[PositiveFloat, Tag("")],  # no tag in error messages
-    Discriminator(lambda value: "auto" if value == "auto" else ""),
-]
 
 
 class TrainingConfig(BaseConfig):
@@ -555,7 +558,7 @@ class FullSize(BaseConfig):
 class EvaluationConfig(BaseConfig):
     """Evaluation on held-out prompts, and early stopping (`evaluation`)."""
 
-    every: PositiveInt = 1
+    every: AutoCount = AUTO
     """Rounds between evaluations. The base model and the last round are always evaluated. With `early_stopping`, so is
     a round in between if its own samples score clearly below those of the earlier rounds."""
     prompts: str | list[str] | None = None
@@ -568,10 +571,11 @@ class EvaluationConfig(BaseConfig):
     verify_rewards: bool = True
     """When a run resumes, score some of the base model's samples again, and stop if a reward has changed. Turn it off
     for a reward that keeps state between calls."""
-    seeds_per_prompt: PositiveInt = 2
-    """Samples for each held-out prompt. All models are evaluated on the same seeds."""
-    num_interim_prompts: PositiveInt | None = None
-    """Number of held-out prompts for the evaluations during training, which only steer the run; all if absent. The
+    seeds_per_prompt: AutoCount = AUTO
+    """Samples for each held-out prompt. All models are evaluated on the same seeds. With `auto`, an evaluation of
+    images has at least 32 of them, however few prompts there are."""
+    num_interim_prompts: AutoCount | None = AUTO
+    """Number of held-out prompts for the evaluations during training, which only steer the run; `null` for all. The
     final evaluation takes all."""
     max_final_seeds: Annotated[int, Field(ge=0)] | None = None
     """The final evaluation starts with `seeds_per_prompt` fresh seeds, and takes more while the gain is not clear, up
@@ -678,8 +682,8 @@ class RunConfig(BaseConfig):
     """Folder that contains the run folders."""
     seed: Annotated[int, Field(ge=0)] = 0
     """Seed of every random number in the run."""
-    rounds: PositiveInt = 4
-    """Number of rounds; each one samples, scores, selects and trains."""
+    rounds: AutoCount = AUTO
+    """Number of rounds; each one samples, scores, selects and trains. See [the defaults](recipe.md#rounds)."""
     budget: PositiveInt | None = None
     """Denoiser passes (for a language model, tokens) after which no further round begins. Evaluations do not count."""
     minutes: PositiveFloat | None = None
@@ -855,7 +859,7 @@ def _find_evaluation_conflicts(config: RunConfig) -> Iterator[str]:
     evaluation = config.evaluation
     if len(set(evaluation.guidance_scales)) < len(evaluation.guidance_scales):
         yield "evaluation.guidance_scales: a scale is listed twice; remove one"
-    if 0 < (evaluation.max_final_seeds or 0) < evaluation.seeds_per_prompt:
+    if evaluation.seeds_per_prompt != AUTO and 0 < (evaluation.max_final_seeds or 0) < evaluation.seeds_per_prompt:
         yield "evaluation.max_final_seeds: set it to at least evaluation.seeds_per_prompt, or to 0"
     if config.prompts.writer and not evaluation.prompts:
         yield "prompts.writer: the training prompts change in every round; set evaluation.prompts to evaluate on"

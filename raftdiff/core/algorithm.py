@@ -73,6 +73,15 @@ class Algorithm(ABC):
     cap."""
 
     @classmethod
+    def takes_small_rounds(cls, config: Any) -> bool:
+        """Return whether a run defaults to 48 rounds of 64 samples, instead of 4 rounds of 256 (docs/recipe.md#rounds).
+
+        Args:
+            config: as in `recipe`, with the large rounds in place of those that the run leaves open.
+        """
+        return False
+
+    @classmethod
     def recipe(cls, config: Any) -> dict[str, Any]:
         """Choose the settings that a run leaves open, where the algorithm needs others than the general defaults.
 

@@ -45,6 +45,10 @@ class Display(Protocol):
         """
         return None
 
+    def on_config(self, config: RunConfig) -> None:
+        """Take note of the resolved settings, such as the number of rounds."""
+        return None
+
     def on_round_end(self, report: RoundReport) -> None:
         """Show the result of a round."""
         return None

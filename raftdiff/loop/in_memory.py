@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
+from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.policy import Policy, Sampler
 from raftdiff.core.types import Group, Prompt, Sample
@@ -31,6 +32,7 @@ def sample_candidates(
     Returns:
         The samples with their tensors on the CPU, ordered by prompt.
     """
+    config = fill_rounds(config)
     chosen = choose_round_prompts(
         as_prompts(prompts), round=round - 1, per_round=config.prompts.per_round, seed=config.seed
     )
@@ -49,6 +51,7 @@ def sample_held_out(policy: Policy, prompts: Sequence[Prompt | str], config: Run
     Returns:
         The samples with their tensors on the CPU, ordered by prompt, then seed.
     """
+    config = fill_rounds(config, num_held_out=len(prompts))
     generate = partial(policy.sample, guidance_scale=next(iter(config.evaluation.guidance_scales), None))
     with policy.reference():
         return _generate(policy, generate, make_held_out_jobs(config, as_prompts(prompts)), config)
@@ -77,7 +80,7 @@ def score_groups(samples: Sequence[Sample], rewards: Sequence[RewardLike], confi
         ConfigError: two rewards share a name, no reward has a weight, or a reward scores another modality.
         ScoringError: a reward failed on more samples than `max_failed` allows.
     """
-    batch_size = config.sampling.batch_size
+    batch_size = fill_rounds(config).sampling.batch_size
     scored = score_samples(
         samples, as_rewards(rewards), combine=config.combine, batch_size=batch_size, max_failed=config.max_failed
     )

@@ -12,6 +12,7 @@ from typing import Protocol
 
 from accelerate import Accelerator
 
+from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.policy import Policy, Sampler
@@ -114,6 +115,9 @@ class Run:
     """Whether the model or a reward is an object of the calling program, which the command line cannot load."""
     start_time: float = field(default_factory=time.monotonic)
     """The `time.monotonic()` from which `minutes` counts."""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "config", fill_rounds(self.config))  # if it is constructed by hand
 
     @cached_property
     def overlap_warning(self) -> str | None:

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftdiff.assembly.checks import InputCounts, check_run
-from raftdiff.assembly.resolve import resolve
-from raftdiff.assembly.triggers import resolve_triggers
+from raftdiff.assembly.prompts import resolve_with_prompts
+from raftdiff.assembly.resolve import create_algorithm, resolve
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.import_warnings import suppress_import_warnings
 
-from .cache import check_rewards_cached
+from .cache import check_rewards_cached, inspect_pipeline_cached
 from .gpus import DEFAULT_GPU, detect_local_gpu, find_gpu
 from .plan import Plan
 from .static_plan import build_static_plan
@@ -63,12 +63,12 @@ def plan_run(
     named_gpu = find_gpu(gpu) if gpu else None
     if named_gpu and probe:
         raise ConfigError("--probe measures this machine, so it cannot plan for --gpu; remove one of them")
-    config = resolve(config, allow_code=allow_code)
-    algorithm = check_run(config, allow_code=allow_code, reward_check=check_rewards_cached)
-    config = resolve_triggers(config, algorithm)
+    check_run(resolve(config, allow_code=allow_code), allow_code=allow_code, reward_check=check_rewards_cached)
+    config, prompts, held_out = resolve_with_prompts(config, inspect=inspect_pipeline_cached, allow_code=allow_code)
+    algorithm = create_algorithm(config, allow_code=allow_code)
     if not probe:
         target_gpu = named_gpu or detect_local_gpu(config.model.device) or find_gpu(DEFAULT_GPU)
-        plan = build_static_plan(config, algorithm, target_gpu)
+        plan = build_static_plan(config, algorithm, target_gpu, loaded_prompts=(prompts, held_out))
         if plan.speed or named_gpu or probe is False:
             return plan
 

@@ -12,6 +12,7 @@ import torch
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.assembly.prompts import build_other_prompts, build_prompts
 from raftdiff.assembly.resolve import resolve_data, resolve_held_out_examples, resolve_regularization_data
+from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import Prompt, Trajectory
@@ -30,7 +31,12 @@ MAX_TOKENIZED_PROMPTS = 2000  # to estimate their mean length
 
 
 def build_static_plan(
-    config: RunConfig, algorithm: Algorithm, gpu: GpuSpec | None = None, counts: InputCounts | None = None
+    config: RunConfig,
+    algorithm: Algorithm,
+    gpu: GpuSpec | None = None,
+    counts: InputCounts | None = None,
+    *,
+    loaded_prompts: tuple[list[Prompt], list[Prompt]] | None = None,
 ) -> Plan:
     """Plan a run without loading weights. Completions are assumed to have their maximum length.
 
@@ -39,6 +45,7 @@ def build_static_plan(
         algorithm: its algorithm.
         gpu: the GPU to compute the time and memory for.
         counts: the sizes of the run's inputs, to avoid reading them again. Each text then counts as one token.
+        loaded_prompts: without `counts`, the training and evaluation prompts, to avoid reading them again.
 
     Returns:
         The plan. It has a `speed` if there is a `gpu` and `estimate_resources` supports the run.
@@ -47,9 +54,10 @@ def build_static_plan(
         DataError: the prompts or the data cannot be used.
         WeightsError: the configuration of the pipeline is needed and cannot be read.
     """
+    config = fill_rounds(config)
     num_tokens = 1
     if counts is None:
-        prompts, held_out = build_prompts(
+        prompts, held_out = loaded_prompts or build_prompts(
             config, trains_on_prompts=algorithm.trains_on != "data", inspect=inspect_pipeline_cached
         )
         other_prompts = build_other_prompts(config, held_out, inspect=inspect_pipeline_cached)

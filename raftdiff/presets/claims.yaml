@@ -11,6 +11,7 @@ sampling: {samples_per_prompt: 8, batch_size: 64, num_inference_steps: 10, guida
 training: {learning_rate: 3.0e-4, schedule: constant, batch_size: 32, steps: 64, ema_decay: 0.98}
 evaluation:
   every: 2
+  num_interim_prompts: null
   prompts: shapes:open/48/32
   seeds_per_prompt: 3
   held_out_rewards:

@@ -11,6 +11,7 @@ sampling: {samples_per_prompt: 2, batch_size: 64, num_inference_steps: 10, guida
 training: {target_drift: 0.1, timesteps: balanced}
 evaluation:
   every: 16
+  num_interim_prompts: null
   seeds_per_prompt: 2
   # The sampling settings were chosen on other prompts, shapes-edit:all/48/12.
   prompts: shapes-edit:all/128/13

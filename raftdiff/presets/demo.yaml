@@ -46,6 +46,7 @@ prompts:
     - three purple squares
 evaluation:
   every: 5
+  num_interim_prompts: null
   held_out_rewards:
     - {name: shapes-rating}
   prompts: # one or several objects; the last third name a background, which must stay

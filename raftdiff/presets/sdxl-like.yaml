@@ -8,15 +8,15 @@ model:
   gradient_checkpointing: true
   vae_slicing: true
 algorithm: sft
+rounds: 4 # also with another algorithm
 prompts: {source: "packaged:train", per_round: 24} # for other algorithms
 rewards: # they choose the round to export; equal weights, not tuned
   - {name: reference-similarity}
   - {name: clip} # falls if the images ignore their prompts
 sampling:
   samples_per_prompt: 4
-  batch_size: 4
-  num_inference_steps: 20 # the default of ComfyUI
   guidance_scale: 5.0 # the pipeline's default
 evaluation:
   prompts: packaged:held-out
   every: 2
+  num_interim_prompts: null

@@ -10,7 +10,7 @@ model:
 data: {path: preferences.parquet} # the Vote tab of `raftdiff app` exports it
 rewards: [{name: preference, label: votes}] # without a path, it is fitted to the data
 prompts: packaged:train
-sampling: {samples_per_prompt: 4, batch_size: 4, num_inference_steps: 20, guidance_scale: 5.0}
+sampling: {samples_per_prompt: 4, guidance_scale: 5.0}
 evaluation:
   prompts: packaged:held-out
   every: 2

@@ -9,6 +9,7 @@ rewards:
 sampling: {samples_per_prompt: 4, batch_size: 64, num_inference_steps: 10, guidance_scale: 5.0}
 evaluation:
   every: 5
+  num_interim_prompts: null
   held_out_rewards:
     - {name: shapes-rating}
     - {name: shapes-oracle}

@@ -21,7 +21,7 @@ from rich.progress import (
     TimeRemainingColumn,
 )
 
-from raftdiff.config.schema import RunConfig
+from raftdiff.config.schema import AUTO, RunConfig
 from raftdiff.core.errors import StorageError, escape_control_characters
 from raftdiff.core.types import Evaluation, RoundReport
 from raftdiff.runtime.terminal import Console, to_literal_text
@@ -99,7 +99,7 @@ class TerminalDisplay:
     """
 
     def __init__(self, console: Console, config: RunConfig):
-        self._rounds = None if config.budget else config.rounds
+        self.on_config(config)
         self._round_seconds: list[float] = []
         self._ends_at: float | None = None
         self.console = console
@@ -120,6 +120,10 @@ class TerminalDisplay:
 
     def __exit__(self, *error: object) -> None:
         self._progress.stop()
+
+    def on_config(self, config: RunConfig) -> None:
+        """Count the rounds towards their total, if it is known. See `Display.on_config`."""
+        self._rounds = None if config.budget or config.rounds == AUTO else config.rounds
 
     def stage(self, round: int, name: str, total: int) -> None:
         """Reset the progress bar for a new stage. See `Display.stage`."""

@@ -11,6 +11,7 @@ import torch
 from accelerate import Accelerator
 from safetensors.torch import load_file
 
+from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
@@ -71,6 +72,7 @@ class Learner:
         accelerator: Accelerator | None = None,
         batcher: AdaptiveBatcher | None = None,
     ):
+        config = fill_rounds(config)
         training = config.training
         if training.follows_drift and not isinstance(policy, ImagePolicy | TextPolicy):
             raise ConfigError(

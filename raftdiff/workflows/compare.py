@@ -12,7 +12,7 @@ from raftdiff.assembly.prompts import build_prompts
 from raftdiff.assembly.resolve import create_algorithm, resolve
 from raftdiff.assembly.triggers import resolve_triggers
 from raftdiff.config.comparison import CompareConfig, load_compare_config
-from raftdiff.config.loading import diff_configs, has_earlier_format, load_saved_config
+from raftdiff.config.loading import diff_configs, has_earlier_format, keep_default_rounds, load_saved_config
 from raftdiff.config.open_settings import close_triggers, fill_open_settings
 from raftdiff.config.paths import expand_path
 from raftdiff.config.schema import RunConfig
@@ -61,6 +61,7 @@ def compare_methods(
         ...     "prompts": ["a red circle", "a blue square"],
         ...     "rewards": "jpeg",
         ...     "sampling": {"samples_per_prompt": 2, "num_inference_steps": 2},
+        ...     "evaluation": {"seeds_per_prompt": 2},
         ... }
         >>> methods = {"raft": {}, "dpo": {"algorithm": "dpo"}}
         >>> config = raftdiff.CompareConfig(base=base, methods=methods, budget=10, seeds=[0])
@@ -77,6 +78,7 @@ def compare_methods(
 
     outcomes: list[RunOutcome] = []
     for method, given_config in runs:
+        given_config = keep_default_rounds(given_config)
         device = resolve_device(given_config, build_accelerator(given_config))
         run_config = resolve_dtypes(resolve(given_config, allow_code=allow_code), device)  # as it is saved
         saved_path = run_config.paths.config
@@ -94,6 +96,7 @@ def compare_methods(
                 display.log(f"{run_config.name}:")
                 try:
                     run = build(given_config, rewards=rewards, allow_code=allow_code, display=display)
+                    run_config = run.config  # few prompts get more samples
                     if not is_started:
                         _reuse_base_samples(outcomes, run)
                     run_rounds(run, resume=is_started)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from raftdiff.config.loading import keep_default_rounds
 from raftdiff.config.overrides import read_run_config
 from raftdiff.config.paths import expand_path
+from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 
@@ -41,12 +43,12 @@ def resolve_run_config(run: RunLike) -> RunConfig:
     """Find the configuration of a run.
 
     Args:
-        run: a run folder, a LoRA folder or file in it, or a configuration, which is returned unchanged.
+        run: a run folder, a LoRA folder or file in it, or a configuration, whose `auto` rounds are filled in.
 
     Raises:
         DataError: the path does not belong to a run.
         ConfigError: the saved configuration is invalid.
     """
     if isinstance(run, RunConfig):
-        return run
+        return fill_rounds(keep_default_rounds(run))
     return read_run_config(resolve_run_folder(run))

@@ -143,7 +143,7 @@ def test_pareto_selection_requires_two_rewards_and_two_samples():
         pareto.validate(make_config_with_k(8))
     with pytest.raises(ConfigError, match="nothing to select"):
         pareto.validate(RunConfig.model_validate({"rewards": rewards, "sampling": {"samples_per_prompt": 1}}))
-    pareto.validate(RunConfig.model_validate({"rewards": rewards}))
+    pareto.validate(RunConfig.model_validate({"rewards": rewards, "sampling": {"samples_per_prompt": 2}}))
 
 
 @pytest.mark.parametrize("selection", ["local", "global", "random"])

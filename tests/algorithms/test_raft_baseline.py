@@ -143,7 +143,9 @@ def test_baseline_is_the_default_for_images(settings, baseline):
     assert build_algorithm(RunConfig.model_validate(settings)).baseline is baseline
 
 
-@pytest.mark.parametrize(("sampling", "keep"), [({}, 4), ({"samples_per_prompt": 3}, 1)])
+@pytest.mark.parametrize(
+    ("sampling", "keep"), [({}, 2), ({"samples_per_prompt": 8}, 4), ({"samples_per_prompt": 3}, 1)]
+)
 def test_better_half_is_kept_by_default(sampling, keep):
     assert build_algorithm(RunConfig(sampling=sampling)).keep == keep
 

@@ -261,7 +261,7 @@ def test_nondifferentiable_reward_is_rejected_early(tmp_path: Path):
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({"algorithm": {"options": {"last_steps": 26}}}, "at most the 25 sampling steps"),
+        ({"algorithm": {"options": {"last_steps": 21}}}, "at most the 20 sampling steps"),
         (
             {"sampling": {"rollout_steps": 5}, "algorithm": {"options": {"last_steps": 6}}},
             "at most the 5 sampling steps",

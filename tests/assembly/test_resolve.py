@@ -37,7 +37,7 @@ def test_resolved_settings_are_complete_and_survive_saving(algorithm, modality):
 @pytest.mark.parametrize("algorithm", ALGORITHMS.names())
 def test_option_in_a_recipe_has_no_default_in_its_class(algorithm, settings):
     algorithm_class = ALGORITHMS.load(algorithm)
-    recipe = algorithm_class.recipe(RunConfig(algorithm=algorithm, **settings))
+    recipe = algorithm_class.recipe(recipes.fill_rounds(RunConfig(algorithm=algorithm, **settings)))
     assert not recipe.keys() & list_default_options(algorithm_class).keys()
 
 

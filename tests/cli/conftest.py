@@ -24,7 +24,7 @@ def make_plain_config(model: Path, output: Path) -> dict[str, Any]:
         "rewards": [{"name": "jpeg"}],
         "sampling": {"samples_per_prompt": 2, "num_inference_steps": 2, "guidance_scale": 1.0},
         "training": {"steps": 2, "batch_size": 2},
-        "evaluation": {"seeds_per_prompt": 1},
+        "evaluation": {"every": 1, "seeds_per_prompt": 1},
         "tracker": "none",
     }
 

@@ -56,6 +56,7 @@ def test_explicit_evaluation_prompts_leave_all_others_for_training():
 def test_align_never_trains_on_prompts_that_it_evaluates(tmp_path):
     sampling = {"samples_per_prompt": 2, "num_inference_steps": 1, "guidance_scale": 1.0, "batch_size": 64}
     settings = {"output": str(tmp_path), "sampling": sampling, "training": {"steps": 1}, "tracker": "none"}
+    settings["evaluation"] = {"seeds_per_prompt": 2}
     result = align(
         make_tiny_pipeline(), make_numbered_prompts(40), redness, rounds=1, prompts_per_round=None, **settings
     )

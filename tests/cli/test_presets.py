@@ -97,6 +97,7 @@ def test_preset_leaves_the_recipe_to_the_defaults(name: str):
     default = RunConfig()
     assert (preset.adapter, preset.algorithm.options) == (default.adapter, {})
     assert preset.training.model_copy(update={"micro_batch_size": None}) == default.training
+    preset = resolve(preset)
     measured = recipe.configure("unet-counting", "raft", seed=0, output=Path())
     assert preset.sampling.samples_per_prompt == measured.sampling.samples_per_prompt
     if name not in ("demo", "sdxl-votes") and preset.algorithm.name == "raft":

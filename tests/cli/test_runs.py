@@ -135,7 +135,7 @@ def test_invalid_setting_exits_with_code_2(write_run_config, changes, message):
 )
 def test_plan_validates_like_train_without_weights(write_run_config, settings, message):
     if "--model.modality=text" in settings:
-        settings = [*settings, "--sampling.num-inference-steps=25", "--sampling.guidance-scale=null"]
+        settings = [*settings, "--sampling.num-inference-steps=20", "--sampling.guidance-scale=null"]
     trained, planned = (
         run_cli("train", write_run_config(), *settings),
         run_cli("plan", write_run_config(), "--no-probe", *settings),

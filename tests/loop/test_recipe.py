@@ -381,6 +381,7 @@ def test_block_between_evaluations_is_evaluated_if_its_own_scores_fell(
 def test_command_does_not_offer_to_load_a_lora_that_gained_nothing(tmp_path, capsys):
     options = ["--rounds=1", "--prompts.per_round=1", "--training.steps=1", "--training.learning_rate=1e-12"]
     evaluation = ["--evaluation.prompts=[a red cross, a blue circle]", "--sampling.num_inference_steps=2"]
+    evaluation.append("--evaluation.seeds_per_prompt=2")
     main(["train", "--preset=demo", f"--output={tmp_path}", "--tracker=none", *options, *evaluation])
     output = capsys.readouterr().out
     assert "docs/recipe.md#no-gain" in output.splitlines()[-1]

@@ -889,8 +889,9 @@ def test_interrupted_align_prints_resume_call(tmp_path):
         terminate()
         return [0.0] * len(images)
 
+    settings = {"output": str(tmp_path), "evaluation": {"seeds_per_prompt": 2}, "tracker": "none"}
     with pytest.raises(Interrupted, match=re.escape("; continue with `align(..., name='align', resume=True)`")):
-        align(make_tiny_pipeline(), PROMPTS[:1], reward=stopping, output=str(tmp_path), tracker="none", progress=False)
+        align(make_tiny_pipeline(), PROMPTS[:1], reward=stopping, progress=False, **settings)
 
 
 def test_interrupted_run_prints_resume_folder(tmp_path):
@@ -954,6 +955,7 @@ def test_align_creates_unique_folders_and_can_overwrite_named_one(tmp_path):
             "adapter": {"rank": 2},
             "sampling": {"samples_per_prompt": 2, "num_inference_steps": 2, "guidance_scale": 1.0},
             "training": {"steps": 1},
+            "evaluation": {"seeds_per_prompt": 2},
             "tracker": "none",
         }
         return align(make_tiny_pipeline(), PROMPTS, redness, rounds=1, output=str(tmp_path), **settings, **arguments)

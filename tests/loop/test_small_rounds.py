@@ -132,9 +132,9 @@ def test_run_that_generates_nothing_saves_every_round():
         ({"algorithm": "nft"}, 10),
         ({"sampling": {"rollout_steps": 25}}, 25),
         ({"sampling": {"num_inference_steps": 12, "guidance_scale": 1}}, 12),
-        ({"model": {"call_kwargs": {"sigmas": [1.0] * 25}}}, 25),
-        ({"algorithm": {"name": "raft", "options": {"baseline": False}}}, 25),
-        ({"algorithm": "reward-gradient"}, 25),
+        ({"model": {"call_kwargs": {"sigmas": [1.0] * 20}}}, 20),
+        ({"algorithm": {"name": "raft", "options": {"baseline": False}}}, 20),
+        ({"algorithm": "reward-gradient"}, 20),
     ],
 )
 def test_losses_with_a_baseline_train_on_images_of_ten_steps(settings, steps):

@@ -652,6 +652,7 @@ def test_second_alignment_starts_from_base(tmp_path: Path, caplog):
         "sampling": {"samples_per_prompt": 2, "num_inference_steps": 1, "guidance_scale": 1.0},
         "training": {"steps": 1, "learning_rate": 0.1},
         "adapter": {"rank": 2},
+        "evaluation": {"seeds_per_prompt": 2},
         "tracker": "none",
     }
     for name in ("first", "second"):

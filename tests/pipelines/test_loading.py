@@ -663,6 +663,7 @@ def test_export_check_passes_with_many_step_scheduler(tmp_path: Path):
 @pytest.mark.slow
 def test_precompiled_denoiser_training_matches_eager(tmp_path: Path):
     settings = make_tiny_config(tmp_path, rounds=1, training={"steps": 1}).model_dump(include={"sampling", "training"})
+    settings["evaluation"] = {"seeds_per_prompt": 2}
     pipeline = make_tiny_pipeline()
     pipeline.unet = torch.compile(pipeline.unet)
     for _ in range(2):  # the second removes the LoRA of the first

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from accelerate.commands.launch import launch_command_parser
 
+from raftdiff.assembly.prompts import resolve_with_prompts
 from raftdiff.assembly.resolve import resolve
 from raftdiff.cli.main import parse_args
 from raftdiff.config.loading import diff_configs, load_preset, parse_config
@@ -56,10 +57,11 @@ def test_python_example_has_the_recipe_of_the_preset():
     (code,) = re.findall(r"```python\n([^`]*)```", (ROOT / "README.md").read_text(encoding="utf-8"))
     call = next(node for node in ast.walk(ast.parse(code)) if isinstance(node, ast.Call) and len(node.keywords) > 1)
     settings = {keyword.arg: ast.literal_eval(keyword.value) for keyword in call.keywords}
-    settings["prompts"] = {"source": ast.literal_eval(call.args[1]), "per_round": settings.pop("prompts_per_round")}
-    settings["rewards"] = settings.pop("reward")
-    settings["evaluation"]["prompts"] = settings.pop("held_out")
-    differences = diff_configs(resolve(parse_config(settings, where="README")), resolve(load_preset("sdxl-taste")))
+    assert settings.keys() == {"reward", "held_out"}
+    prompts = ast.literal_eval(call.args[1])
+    values = {"prompts": prompts, "rewards": settings["reward"], "evaluation": {"prompts": settings["held_out"]}}
+    config, _, _ = resolve_with_prompts(parse_config(values, where="README"))
+    differences = diff_configs(config, resolve(load_preset("sdxl-taste")))
     # The pipeline brings its own settings, and its default guidance scale is the preset's.
     others = {key for key in differences if not key.startswith("model.")}
     assert others == {"name", "sampling.guidance_scale", "evaluation.held_out_rewards"}

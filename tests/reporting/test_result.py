@@ -24,6 +24,7 @@ SETTINGS = {
     "adapter": {"rank": 2},
     "sampling": {"samples_per_prompt": 2, "num_inference_steps": 2, "guidance_scale": 1.0},
     "training": {"steps": 2, "learning_rate": 0.1},
+    "evaluation": {"every": 1, "seeds_per_prompt": 2},
 }
 
 

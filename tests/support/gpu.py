@@ -108,7 +108,7 @@ def align_briefly(pipeline: Any, output: Path, prompts: Any = PROMPTS, **setting
         "adapter": {"rank": 2},
         "sampling": {"samples_per_prompt": 2},
         "training": {"learning_rate": 0.05, "batch_size": 2, "steps": 1},
-        "evaluation": {"seeds_per_prompt": 1, "other_prompts": []},
+        "evaluation": {"every": 1, "seeds_per_prompt": 1, "other_prompts": []},
     }
     if "tokenizer" not in settings:
         merged["sampling"] |= {"num_inference_steps": 2, "guidance_scale": 1.0}

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import (
     Completion,
@@ -58,7 +59,8 @@ class SimulatedRun:
     ):
         self.weights = {"clip": 1.0} if weights is None else weights
         rewards = [{"name": name, "weight": weight} for name, weight in self.weights.items()]
-        self.config = RunConfig(rewards=rewards, data="pairs", evaluation={"seeds_per_prompt": seeds, **settings})
+        evaluation = {"seeds_per_prompt": seeds, **settings}
+        self.config = fill_rounds(RunConfig(rewards=rewards, data="pairs", evaluation=evaluation))
         self.size = prompts * seeds
         self.prompts = [Prompt(text=str(index // seeds)) for index in range(self.size)]
         self.rng = np.random.default_rng(0)

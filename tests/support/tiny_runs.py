@@ -175,11 +175,11 @@ def make_tiny_config(output: Path, **settings: Any) -> RunConfig:
         "output": str(output),
         "rounds": 2,
         "adapter": {"rank": 2},
-        "prompts": {"source": PROMPTS},
+        "prompts": {"source": PROMPTS, "per_round": 32},
         "rewards": [{"name": "redness"}],
         "sampling": {"samples_per_prompt": 2, "batch_size": 4, "num_inference_steps": 2, "guidance_scale": 1.0},
         "training": {"learning_rate": 0.1, "batch_size": 2, "steps": 3},
-        "evaluation": {"seeds_per_prompt": 1, "other_prompts": []},
+        "evaluation": {"every": 1, "num_interim_prompts": None, "seeds_per_prompt": 1, "other_prompts": []},
         "tracker": "none",
     }
     for name, value in settings.items():

@@ -146,12 +146,12 @@ def make_text_config(output: Path, **settings: Any) -> RunConfig:
         "rounds": 2,
         "model": {"modality": "text", "path": "tiny"},
         "adapter": {"rank": 2},
-        "prompts": {"source": PROMPTS},
+        "prompts": {"source": PROMPTS, "per_round": 32},
         "rewards": [{"name": "goodness"}],
         "combine": "sum",
         "sampling": {"samples_per_prompt": 4, "batch_size": 8, "max_new_tokens": 6},
         "training": {"learning_rate": 0.05, "batch_size": 4, "steps": 3},
-        "evaluation": {"seeds_per_prompt": 2, "other_prompts": []},
+        "evaluation": {"every": 1, "num_interim_prompts": None, "seeds_per_prompt": 2, "other_prompts": []},
         "tracker": "none",
     }
     for name, value in settings.items():

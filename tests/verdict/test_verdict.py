@@ -11,6 +11,7 @@ import torch
 
 from benchmarks.error_rates import SCORES, Case, measure_rates
 from raftdiff.assembly.resolve import resolve
+from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import BlindTest
@@ -497,7 +498,7 @@ def test_verdict_reads_every_guidance_scale(outcome, kind):
 def test_verdict_names_shortcuts_that_no_evaluation_undid(model, evaluation, clause):
     run = SimulatedRun().add(clip=0).add(clip=2)
     assert "only with" not in run.verdict.message
-    verdict = compute_run_verdict(RunConfig(model=model, evaluation=evaluation), run.reports)
+    verdict = compute_run_verdict(fill_rounds(RunConfig(model=model, evaluation=evaluation)), run.reports)
     assert verdict.kind == "healthy"
     assert clause in verdict.message
 

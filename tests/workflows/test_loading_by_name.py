@@ -54,6 +54,7 @@ def project(tmp_path, monkeypatch) -> Path:
 
 def align(model: Any, reward: Any, **settings: Any) -> raftdiff.Result:
     training = {"learning_rate": 0.02, "batch_size": 2, "steps": 2}
+    settings.setdefault("evaluation", {"seeds_per_prompt": 2})
     return raftdiff.align(
         model, ["good"], reward, rounds=1, training=training, tracker="none", progress=False, **settings
     )
@@ -77,6 +78,7 @@ def test_align_loads_pipeline_from_folder(project):
 def test_fully_fine_tuned_pipeline_has_one_dtype(project):
     sampling = {"samples_per_prompt": 2, "num_inference_steps": 1, "guidance_scale": 1.0}
     settings = {"sampling": sampling, "adapter": {"method": "full"}, "rounds": 1, "tracker": "none"}
+    settings["evaluation"] = {"seeds_per_prompt": 2}
     result = raftdiff.align("model", ["good"], redness, model={"dtype": "bf16"}, progress=False, **settings)
     assert result.pipeline.unet.dtype == torch.bfloat16
     assert len(result.pipeline("good", num_inference_steps=1).images) == 1

@@ -83,7 +83,7 @@ def trained(model, tmp_path_factory) -> SimpleNamespace:
     """A run of six rounds on a pipeline whose scheduler was replaced."""
     pipeline = DiffusionPipeline.from_pretrained(model)
     pipeline.scheduler = EulerAncestralDiscreteScheduler.from_config(pipeline.scheduler.config)
-    evaluation = {"seeds_per_prompt": 2, "early_stopping": False}
+    evaluation = {"every": 1, "seeds_per_prompt": 2, "early_stopping": False}
     result = align(pipeline, tmp_path_factory.mktemp("runs"), rounds=6, evaluation=evaluation)
     return SimpleNamespace(pipeline=pipeline, result=result, folder=result.folder)
 

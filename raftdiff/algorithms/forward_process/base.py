@@ -39,6 +39,11 @@ class ForwardProcessAlgorithm(Algorithm):
     min_samples_per_prompt = 2
 
     @classmethod
+    def takes_small_rounds(cls, config: RunConfig) -> bool:
+        """Return True for an image model. See `Algorithm.takes_small_rounds`."""
+        return config.model.modality == "image"
+
+    @classmethod
     def recipe(cls, config: RunConfig) -> recipes.Recipe:
         """Keep an EMA of the weights to sample from. See `Algorithm.recipe`."""
         return recipes.FORWARD_PROCESS

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from accelerate import Accelerator
 
+from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Policy
@@ -109,7 +110,7 @@ def evaluate(
 
     Examples:
         >>> run = raftdiff.build(raftdiff.RunConfig(sampling={"num_inference_steps": 2}))
-        >>> result = raftdiff.evaluate(run.policy, run.rewards, ["a red cross", "a blue circle"])
+        >>> result = raftdiff.evaluate(run.policy, run.rewards, ["a red cross", "a blue circle"], seeds_per_prompt=2)
         >>> result.verdict.kind  # nothing has been trained
         'unchanged'
     """
@@ -119,6 +120,7 @@ def evaluate(
         raise ConfigError("evaluate(): `base` is for runs; to reuse the samples of the base model, pass a `folder`")
     round = 1 if round is None else round
     config = config or RunConfig.model_validate({"model": {"modality": policy.modality}})
+    config = fill_rounds(config, num_held_out=len(prompts))
     trained = as_rewards(rewards)
     held_out = as_rewards(held_out_rewards)
     if context is None:

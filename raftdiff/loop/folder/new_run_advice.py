@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from operator import attrgetter
 from pathlib import Path
 
-from raftdiff.config.loading import has_earlier_format, load_checkpoint_config, load_given_config
+from raftdiff.config.loading import has_earlier_format, load_checkpoint_config, load_default_rounds, load_given_config
+from raftdiff.config.open_settings import reopen_settings
 from raftdiff.config.overrides import read_run_config
 from raftdiff.config.paths import find_unused_name, list_working_directories, relocate_paths
 from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
@@ -149,7 +151,8 @@ def _format_command(config: RunConfig, lora: Path | None, *, has_user_objects: b
 
     # It does not read the edited config.yaml, which the user has to restore.
     paths = config.paths
-    settings = config.model_dump(mode="json")
+    unedited = [key for key, value in load_default_rounds(paths).items() if attrgetter(key)(config) == value]
+    settings = reopen_settings(config, unedited).model_dump(mode="json")
     settings["name"] = name
     if lora:
         settings["adapter"]["init_from"] = str(lora)

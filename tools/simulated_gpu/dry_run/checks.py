@@ -15,8 +15,10 @@ from .usage import Usage
 
 README_EXAMPLE = "readme"
 README_SHORTCUTS = {
-    "rounds=48": "rounds=2",
-    '"every": 12': '"every": 12, "other_prompts": ["a feather"]',
+    "reward=": (
+        'rounds=2, sampling={"samples_per_prompt": 4}, '
+        'evaluation={"seeds_per_prompt": 2, "other_prompts": ["a feather"]}, reward='
+    ),
     '"packaged:train"': '["a lighthouse at dawn", "a fox in the snow", "a bowl of oranges"]',
     '"packaged:held-out"': '["a sailing boat on a lake", "an old market street"]',
 }

@@ -13,6 +13,7 @@ from typing import Any
 
 from PIL import Image
 
+from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import PRESETS_DIR, list_presets, load_preset
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.registry import MODELS
@@ -127,6 +128,7 @@ def shorten(config: RunConfig, folder: Path) -> list[str]:
 
     The files that they name are written to `folder`.
     """
+    config = resolve(config)
     held_out = (PRESETS_DIR / "held-out.txt").read_text(encoding="utf-8").splitlines()[: config.sampling.batch_size]
     (folder / "held-out.txt").write_text("\n".join(held_out), encoding="utf-8")
     options = ["--evaluation.prompts=held-out.txt", "--evaluation.seeds_per_prompt=1", "--evaluation.other_prompts=[]"]

@@ -287,6 +287,7 @@ def _map_to_pipeline(
     has_bias = any(name.endswith(BIAS) for name in state)
     weights = {}
     mismatches = {}
+    other_inputs = []
     for layer, target in layer_map.items():
         shapes = _get_peft_shapes(index.sizes[target], rank=len(state[layer + LORA_A]))
         for suffix, shape in shapes.items():
@@ -300,7 +301,16 @@ def _map_to_pipeline(
                 weights[target + suffix] = tensor.reshape(shape)
             else:
                 mismatches[layer] = f"{layer} ({list(tensor.shape)} instead of {shape})"
+                if suffix == LORA_A and len(shape) > 2 and list(tensor.shape[2:]) == shape[2:]:
+                    other_inputs.append(layer)
 
+    # The convolutions of another family would differ in many places.
+    if len(mismatches) == 1 and other_inputs and len(layer_map) == len(layers) > 1:
+        [layer] = other_inputs
+        raise WeightsError(
+            f"{error_prefix}: only the input channels of {mismatches[layer]} differ, as between a model and its "
+            f"inpainting checkpoint; remove the tensors of {layer} from the file (docs/lora.md#inpainting-checkpoints)"
+        )
     family_advice = "use a LoRA for a model of this family"
     if mismatches:
         example = next(iter(mismatches.values()))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -279,6 +280,33 @@ def test_invalid_lora_error_gives_reason(family: str, change: Callable[[dict], d
     save_file(change(load_file(file)), file)
     with pytest.raises(WeightsError, match=rf"\A{file}:? {line}\Z"):
         read_lora(file, make_pipeline(family))
+
+
+@pytest.mark.parametrize(
+    ("names", "suffixes"),
+    [
+        (("unet.conv_in", "unet.conv_out"), PEFT),
+        (("lora_unet_conv_in", "lora_unet_conv_out"), KOHYA),
+    ],
+)
+def test_lora_on_first_convolution_fits_inpainting_checkpoint_after_the_remedy(names, suffixes, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    unet = make_pipeline("sd-eps").unet
+    state = {}
+    for name, layer in zip(names, (unet.conv_in, unet.conv_out), strict=True):
+        state[name + suffixes[0]] = torch.ones(2, *layer.weight.shape[1:])
+        state[name + suffixes[1]] = torch.ones(layer.out_channels, 2, 1, 1)
+    save_file(state, "my-lora.safetensors")
+    pipeline = make_pipeline("sd-inpaint")
+    with pytest.raises(WeightsError, match=rf"remove the tensors of {names[0]} .*lora.md#inpainting-checkpoints"):
+        load_lora(pipeline, "my-lora.safetensors")
+
+    guide = (Path(__file__).parents[2] / "docs" / "lora.md").read_text(encoding="utf-8")
+    [remedy] = re.findall(r"### Inpainting checkpoints\n[^#]*?```python\n(.*?)```", guide, re.DOTALL)
+    exec(remedy, {})
+    expected = pipeline.unet.conv_out.weight + 2
+    load_lora(pipeline, "my-lora-inpainting.safetensors")
+    assert_same(pipeline.unet.conv_out.weight, expected)
 
 
 def test_merge_rounds_once_and_reports_retained_update(tmp_path: Path, caplog):

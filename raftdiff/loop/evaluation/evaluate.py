@@ -109,6 +109,7 @@ def evaluate(
         ScoringError: a reward failed on more samples than `max_failed` allows.
 
     Examples:
+        >>> import raftdiff
         >>> run = raftdiff.build(raftdiff.RunConfig(sampling={"num_inference_steps": 2}))
         >>> result = raftdiff.evaluate(run.policy, run.rewards, ["a red cross", "a blue circle"], seeds_per_prompt=2)
         >>> result.verdict.kind  # nothing has been trained

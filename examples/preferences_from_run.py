@@ -31,7 +31,8 @@ def load_preferences(run_folder: Path) -> Iterator[Example]:
     config = raftdiff.load_saved_config(run_folder / "config.yaml")
     store = raftdiff.SampleStore(run_folder)
     reports = raftdiff.read_metrics(run_folder / "metrics.jsonl")
-    dpo = raftdiff.Dpo(source="online", beta=20, relative=True, nll_weight=0)  # only its choice of pairs is used
+    # Only its choice of pairs is used.
+    dpo = raftdiff.Dpo(source="online", pairing="best-worst", beta=20, relative=True, nll_weight=0)
     for round in store.rounds():
         combination = raftdiff.build_combination(config, reports, sampled_round=round)
         groups = raftdiff.load_scores(store, round, combination)

@@ -77,7 +77,9 @@ def measure_start(output: str) -> Judgment:
     ]
     noise = policy.draw_noise(samples[::2], torch.Generator().manual_seed(0))
     batch = Batch(examples=examples, weight_B=torch.ones(count), noise=noise, updates=0)
-    loss_B, metrics = Dpo(source="online", beta=BETA, relative=False, nll_weight=0.0).loss(policy, batch)
+    loss_B, metrics = Dpo(source="online", pairing="best-worst", beta=BETA, relative=False, nll_weight=0.0).loss(
+        policy, batch
+    )
     gradient = torch.autograd.grad(loss_B.sum(), policy.parameters())
     both = policy.per_sample_loss([*batch.samples, *batch.losers], noise.rows([*range(count)] * 2))
     winner_B, loser_B = both.chunk(2)

@@ -160,6 +160,7 @@ RWR_WITHOUT_BASELINE = _NO_BASELINE
 
 DPO_AS_PUBLISHED: Recipe = {  # images with `relative: false`
     "algorithm.options.source": choose_dpo_source,
+    "algorithm.options.pairing": "best-worst",
     "algorithm.options.relative": False,
     "algorithm.options.beta": 2500.0,  # that of Diffusion-DPO for Stable Diffusion
     "algorithm.options.nll_weight": 0.0,

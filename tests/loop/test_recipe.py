@@ -168,7 +168,7 @@ def test_rounds_with_a_baseline_end_at_their_target_drift(tmp_path):
 def test_ema_follows_a_rescaled_round(tmp_path, monkeypatch):
     changes = []
     for scale in (1.0, 0.5):
-        monkeypatch.setattr("raftdiff.training.trainer.compute_update_scale", lambda drift, target, scale=scale: scale)
+        monkeypatch.setattr("raftdiff.training.learner.compute_update_scale", lambda drift, target, scale=scale: scale)
         config = configure(tmp_path / str(scale), rounds=1, training={"steps": 8, "target_drift": 0.002})
         run_rounds(make_pipeline_run(config))
         adapter = load(read_exported_adapter(config.folder))

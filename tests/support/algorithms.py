@@ -21,7 +21,7 @@ RAFT_OPTIONS = IMITATION_OPTIONS | {"keep": 1}
 make_raft = partial(Raft, **RAFT_OPTIONS)
 make_rest = partial(Rest, **IMITATION_OPTIONS)
 make_rwr = partial(Rwr, **IMITATION_OPTIONS)
-make_dpo = partial(Dpo, source="online", beta=0.1, relative=False, nll_weight=0.0)
+make_dpo = partial(Dpo, source="online", pairing="best-worst", beta=0.1, relative=False, nll_weight=0.0)
 make_policy_gradient = partial(PolicyGradient, clip=None, timestep_fraction=1.0)
 
 

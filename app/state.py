@@ -161,7 +161,9 @@ def _list_task_configs(runs: Sequence[RunConfig], model: ModelConfig, template: 
 
 def _list_penalties(requested: Sequence[RewardConfig], run_configs: Sequence[RunConfig]) -> list[str]:
     """List the names of the requested rewards, or else of those of the runs, that have a negative weight."""
-    rewards = requested or [reward for run_config in run_configs for reward in run_config.rewards]
+    rewards = requested or [
+        reward for run in run_configs for reward in (*run.rewards, *run.evaluation.held_out_rewards)
+    ]
     weights = {reward.reported_name: reward.weight for reward in reversed(rewards)}  # the newest run decides
     return [name for name, weight in weights.items() if weight < 0]
 

@@ -588,7 +588,8 @@ class EvaluationConfig(BaseConfig):
     """Names of rewards that may fall. The verdict names their loss, but does not call the model over-optimized."""
     held_out_rewards: RewardConfigList = []
     """Rewards that are measured but never trained on. If one falls while the trained reward rises, the reward is being
-    hacked. Statistics such as `jpeg` are only shown (docs/troubleshooting.md#reward-hacking)."""
+    hacked. With a negative `weight`, lower is better. Statistics such as `jpeg` are only shown
+    (docs/troubleshooting.md#reward-hacking)."""
     guidance_scales: Annotated[OneOrMany[NonNegativeFloat], IMAGE_ONLY] = []
     """Guidance scales to evaluate at; the sampling scale if empty. The first one decides which round is the best,
     and the verdict reads all."""
@@ -787,8 +788,9 @@ class RunConfig(BaseConfig):
 
     @property
     def penalties(self) -> list[str]:
-        """The reported names of the rewards with a negative weight, for which lower is better."""
-        return [reward.reported_name for reward in self.rewards if reward.weight < 0]
+        """The reported names of the rewards with a negative weight, for which lower is better, held out or not."""
+        rewards = (*self.rewards, *self.evaluation.held_out_rewards)
+        return [reward.reported_name for reward in rewards if reward.weight < 0]
 
 
 def check_folder_name(setting: str, name: str) -> None:
@@ -848,7 +850,7 @@ def find_reward_conflicts(config: RunConfig) -> Iterator[str]:
             yield f"rewards: two rewards are called {label!r}; give one of them a `label`"
 
     reserved_names = set(BUILTIN_METRICS)
-    if config.trained_rewards == ["reward"] and not config.penalties:
+    if config.trained_rewards == ["reward"] and "reward" not in config.penalties:
         reserved_names.remove("reward")  # the only trained reward ranks samples as the combined reward does
     for label in labels:
         if label in reserved_names:

@@ -7,7 +7,7 @@ The objectives of a sample are z_i = weight_i * (reward_i - mean_i) / std_i. A s
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean
 
@@ -299,22 +299,20 @@ def compute_evaluation_scores(
     weights: Mapping[str, float],
     method: CombineMethod,
     *,
-    judges: Collection[str] = (),
     base: Evaluation | None = None,
     inapplicable: Mapping[str, torch.Tensor] | None = None,
 ) -> dict[str, torch.Tensor]:
-    """Fill in the missing scores of an evaluation, and combine them on a scale that all rounds share.
+    """Combine the scores of an evaluation on a scale that all rounds share.
 
-    A sample without a score gets the worst that this model or the base model has. Unless `method` is `sum`, rewards are
-    standardized by `compute_scale`, and extreme scores are compressed so that a few cannot outweigh all others.
+    Unless `method` is `sum`, rewards are standardized by `compute_scale`, and extreme scores are compressed so that a
+    few cannot outweigh all others.
 
     Args:
-        values: the scores [N] of each reward, by name. NaN for a sample that is invalid or could not be scored.
+        values: the scores [N] of each reward, by name. A sample with NaN in a trained one has no combined reward.
         weights: the weight of each trained reward.
         method: the name of the scalarizer.
-        judges: the held-out rewards that measure quality. Other rewards without a weight have no worst score.
         base: the base model's evaluation. None if `values` are the base model's.
-        inapplicable: see `scalarize_applicable`. These scores stay NaN.
+        inapplicable: see `scalarize_applicable`. These scores become NaN.
 
     Returns:
         The scores [N] by name. If a reward has a weight, they begin with the combined reward, as "reward".
@@ -325,10 +323,6 @@ def compute_evaluation_scores(
     for name, value_N in values.items():
         weight = weights.get(name, 0.0)
         base_values = base.per_sample.get(name, ()) if base else ()
-        if weight or name in judges:
-            known = [value for value in (*value_N.tolist(), *base_values) if not math.isnan(value)]
-            worst = max(known, default=math.nan) if weight < 0 else min(known, default=math.nan)
-            scores[name] = torch.where(value_N.isnan(), worst, value_N)
         if name in inapplicable:
             scores[name] = scores[name].masked_fill(inapplicable[name], math.nan)
         if weight and method == "sum":

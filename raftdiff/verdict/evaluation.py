@@ -77,6 +77,7 @@ def summarize_evaluation(
     statistics: Mapping[str, float] | None = None,
     kl: Sequence[float] = (),
     judges: Sequence[str] = (),
+    penalties: Sequence[str] = (),
     is_offline: bool = False,
     base: Evaluation | None = None,
     inapplicable: Mapping[str, torch.Tensor] | None = None,
@@ -93,6 +94,7 @@ def summarize_evaluation(
         statistics: the result of `compute_statistics`.
         kl: for texts, log p(text) - log p_base(text) in nats, [N].
         judges: the names of the held-out rewards. See `Evaluation.judges`.
+        penalties: the names of the held-out rewards for which lower is better.
         is_offline: see `Evaluation.is_offline`.
         base: the base model's evaluation at the same guidance scale, to compute gains over.
         inapplicable: bool [N] by reward name, True for the samples that it does not apply to. They are no failures.
@@ -112,9 +114,15 @@ def summarize_evaluation(
     inapplicable = inapplicable or {}
     for name, value_N in values.items():
         failed_N |= value_N.isnan() & ~inapplicable[name] if name in inapplicable else value_N.isnan()
-    scores = compute_evaluation_scores(
-        values, weights or {}, combine, judges=judges, base=base, inapplicable=inapplicable
-    )
+    weights = weights or {}
+    signs = {name: -1.0 if name in penalties else 1.0 for name in judges} | {
+        name: math.copysign(1.0, weight) for name, weight in weights.items() if weight
+    }
+    filled = dict(values)
+    for name in signs.keys() & values.keys():
+        worst = _find_worst_score(values[name], base.per_sample.get(name, ()) if base else (), signs[name])
+        filled[name] = values[name].masked_fill(values[name].isnan(), worst)
+    scores = compute_evaluation_scores(filled, weights, combine, base=base, inapplicable=inapplicable)
     unmeasured = [name for name, mask_N in inapplicable.items() if mask_N.all()]
     per_sample = {name: score_N.tolist() for name, score_N in scores.items() if name not in unmeasured}
 
@@ -146,7 +154,7 @@ def summarize_evaluation(
         modality="image" if any(sample.image is not None for sample in samples) else "text",
         judges=tuple(name for name in judges if name not in unmeasured),
         is_offline=is_offline,
-        statistics={**_measure_duplicates(samples, values, weights or {}), **(statistics or {})},
+        statistics={**_measure_duplicates(samples, values, weights), **(statistics or {})},
     )
 
 
@@ -177,6 +185,12 @@ def compute_statistics(
     if log_probs := [sample.completion.log_prob_T for sample in samples if sample.completion]:
         statistics[ENTROPY] = -float(torch.cat(log_probs).mean())
     return drop_nan(statistics)
+
+
+def _find_worst_score(value_N: torch.Tensor, base_values: Sequence[float], sign: float) -> float:
+    """Return the worst score of this model and the base model. `sign` is -1 if lower is better."""
+    known = [value for value in (*value_N.tolist(), *base_values) if not math.isnan(value)]
+    return min(known, key=lambda value: sign * value, default=math.nan)
 
 
 def _measure_duplicates(

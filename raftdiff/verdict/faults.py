@@ -73,14 +73,18 @@ def _find_fall_from_peak(history: History, round: int) -> Fault | None:
     for name in judges:
         if name in history.config.evaluation.accepted_losses:
             continue
-        peak = max(history.evaluations, key=partial(history.get_mean, name))
-        since_peak = partial(history.compare, round=round, reference=peak, num_metrics=len(judges))
-        has_fallen = since_peak(name).high < 0 and history.compute_effect_size(name, round, peak) >= SMALL_EFFECT
-        if not has_fallen or any(since_peak(other).low > 0 for other in judges):
+        best = min if name in history.config.penalties else max
+        peak = best(history.evaluations, key=partial(history.get_mean, name))
+        since_peak = {
+            judge: history.orient(judge, history.compare(judge, round, peak, num_metrics=len(judges)))
+            for judge in judges
+        }
+        has_fallen = since_peak[name].high < 0 and history.compute_effect_size(name, round, peak) >= SMALL_EFFECT
+        if not has_fallen or any(gain.low > 0 for gain in since_peak.values()):
             continue
-        if since_peak(history.objective, num_metrics=1).low > 0:
-            reason = f"the objective rose, but the held-out reward {name} fell from its peak, and no other one rose"
-            return Fault("over-optimized", reason, tuple(other for other in judges if since_peak(other).high < 0))
+        if history.compare(history.objective, round, peak).low > 0:
+            reason = f"the objective rose, but the held-out reward {name} is worse than at its best, and none is better"
+            return Fault("over-optimized", reason, tuple(judge for judge in judges if since_peak[judge].high < 0))
     return None
 
 

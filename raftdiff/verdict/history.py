@@ -135,6 +135,12 @@ class History:
         level = bonferroni_level(max(len(self.rounds), self.num_candidates) * num_metrics)
         return self.compare_at_level(name, round, reference, level=level)
 
+    def orient(self, name: str, gain: Interval) -> Interval:
+        """Negate the gain in a penalty, so that higher is better for every reward."""
+        if name not in self.config.penalties:
+            return gain
+        return replace(gain, mean=-gain.mean, low=-gain.high, high=-gain.low)
+
     def compare_at_level(self, name: str | None, round: int, reference: int = 0, *, level: float) -> Interval:
         """Compute the gain of `compare`, with an interval at a given confidence level."""
         after = self.evaluations[round]
@@ -167,10 +173,9 @@ class History:
         risen: list[str] = []
         fallen: list[str] = []
         for name in self.rewards:
-            gain = self.compare(name, round)
+            gain = self.orient(name, self.compare(name, round))
             if gain.excludes_zero:
-                is_better = (gain.mean < 0) if name in self.config.penalties else (gain.mean > 0)
-                (risen if is_better else fallen).append(name)
+                (risen if gain.mean > 0 else fallen).append(name)
         return risen, fallen
 
     def compute_effect_size(self, name: str, round: int, reference: int = 0) -> float:

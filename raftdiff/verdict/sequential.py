@@ -84,7 +84,5 @@ def _is_gain_open(evidence: History, round: int) -> bool:
 
 def _is_loss_open(evidence: History, round: int, name: str) -> bool:
     """Return whether a reward is worse on average, which may be chance, and may be a loss that matters."""
-    gain = evidence.compare_at_level(name, round, level=EARLY_LEVEL)
-    is_penalty = name in evidence.config.penalties
-    mean_loss, max_loss = (gain.mean, gain.high) if is_penalty else (-gain.mean, -gain.low)
-    return mean_loss > 0 and not gain.excludes_zero and max_loss >= SMALL_EFFECT * evidence.compute_base_std(name)
+    gain = evidence.orient(name, evidence.compare_at_level(name, round, level=EARLY_LEVEL))
+    return gain.mean < 0 and not gain.excludes_zero and -gain.low >= SMALL_EFFECT * evidence.compute_base_std(name)

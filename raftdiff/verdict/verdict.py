@@ -216,9 +216,10 @@ def _summarize(evidence: History, round: int, finding: Finding, where: str = "")
     unmoved = [name for name in config.trained_rewards if name not in risen + fallen]
     if finding.kind == "healthy" and not risen and evidence.compare(evidence.objective, round).low > 0:
         risen = ["the agreement with your pairs" if evidence.objective == HELD_OUT_PAIRS else "the combined reward"]
+    intended = [name for name in risen if name in config.penalties and name in config.trained_rewards]
     changes = {
-        "fell as intended": [name for name in risen if name in config.penalties],
-        "got better": [name for name in risen if name not in config.penalties],
+        "fell as intended": intended,
+        "got better": [name for name in risen if name not in intended],
         "got worse": fallen,
         "did not clearly change": unmoved,
     }

@@ -64,3 +64,8 @@ def test_accepted_loss_is_no_harm(tmp_path):
 def test_undone_round_sets_no_peak_for_a_held_out_reward(tmp_path):
     run = SimulatedRun().add(clip=0, oracle=0).add(clip=-2, oracle=3).add(clip=2, oracle=0.5)
     assert [decision.action for decision in steer(run, tmp_path)] == ["go back", "continue"]
+
+
+def test_falling_held_out_cost_is_no_harm(tmp_path):
+    run = SimulatedRun(held_out_rewards=[{"name": "cost", "weight": -1}]).add(clip=0, cost=0).add(clip=2, cost=-2)
+    assert steer(run, tmp_path) == [Decision("continue")]

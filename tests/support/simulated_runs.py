@@ -111,6 +111,7 @@ class SimulatedRun:
             weights=self.weights,
             statistics=dict(statistics),
             judges=[name for name in scores if name not in self.weights],
+            penalties=self.config.penalties,
             base=self.reports[0].evaluations[0] if self.reports else None,
         )
         if right_pairs:

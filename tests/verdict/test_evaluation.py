@@ -175,6 +175,7 @@ def test_missing_statistic_drops_pair():
         ({"weights": {"brightness": 1.0}}, 101),
         ({"weights": {"brightness": -1.0}}, 113),
         ({"judges": ["brightness"]}, 101),
+        ({"judges": ["brightness"], "penalties": ["brightness"]}, 113),
     ],
 )
 def test_missing_score_counts_as_worst_of_both_models(settings, worst):

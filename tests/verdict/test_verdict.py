@@ -373,6 +373,28 @@ def test_small_fall_of_a_held_out_reward_is_offset_only_by_a_rising_one(other, k
     assert "Worse: oracle" in run.verdict.message
 
 
+@pytest.mark.parametrize(
+    ("cost", "kind", "clause"),
+    [
+        (-2, "healthy", "clip and cost got better"),
+        (-0.7, "healthy", "clip and cost got better"),
+        (2, "over-optimized", "cost got worse"),
+        (0.7, "over-optimized", "cost got worse"),
+    ],
+)
+def test_lower_held_out_cost_is_better(cost, kind, clause):
+    run = SimulatedRun(prompts=48, held_out_rewards=[{"name": "cost", "weight": -1}]).add(clip=0, cost=0)
+    verdict = run.add(clip=2, cost=cost).verdict
+    assert verdict.kind == kind
+    assert clause in verdict.summary
+
+
+@pytest.mark.parametrize(("last_cost", "round"), [(-4, 2), (-1, 1)])
+def test_held_out_cost_peaks_at_its_lowest(last_cost, round):
+    run = SimulatedRun(held_out_rewards=[{"name": "cost", "weight": -1}])
+    assert run.add(clip=0, cost=0).add(clip=2, cost=-2).add(clip=4, cost=last_cost).verdict.round == round
+
+
 def test_accepted_loss_is_a_trade_off():
     assert (
         '`evaluation.accepted_losses: ["oracle"]`'

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 import numpy as np
 import torch
 
 from raftdiff.config.schema import CombineMethod
 from raftdiff.core.errors import DataError
-from raftdiff.core.types import Evaluation, Sample
+from raftdiff.core.types import Evaluation, Interval, Sample
 from raftdiff.functional.intervals import gain_interval, paired_interval
 from raftdiff.functional.objectives import compute_evaluation_scores, drop_nan
 
@@ -38,6 +39,7 @@ HELD_OUT_PAIRS = "held-out pairs"  # the preference accuracy on the pairs that `
 BASE_DISTANCE = "base_distance"  # from the base model's sample for the same prompt and seed
 SEED_DISTANCE = "seed_distance"  # between two samples of a prompt
 PROMPT_DISTANCE = "prompt_distance"  # between samples of different prompts, or of the only one
+INVALID = "invalid"  # the number of samples with an `invalid_reason`
 BLANK = "blank"  # images: the number that are `is_blank`
 DUPLICATES = "duplicates"  # texts: see `compute_duplicate_fraction`
 REPETITION = "repetition"  # texts: see `compute_repetition`
@@ -84,6 +86,9 @@ def summarize_evaluation(
 ) -> Evaluation:
     """Summarize one model's samples on the held-out prompts and seeds, and compare them with the base model's.
 
+    An invalid sample is the model's fault, and gets the worst score of both models. A reward's failure on a valid
+    sample is not, so that prompt and seed are left out of the gain.
+
     Args:
         samples: [N], ordered by prompt, then seed. All models need the same prompts and seeds.
         values: the scores [N] of each reward, by name. NaN for a sample that is invalid or could not be scored.
@@ -110,7 +115,8 @@ def summarize_evaluation(
         _check_same_size(base, len(samples))
 
     assert all(len(value_N) == len(samples) for value_N in values.values())
-    failed_N = torch.tensor([sample.invalid_reason is not None for sample in samples])
+    invalid_N = torch.tensor([sample.invalid_reason is not None for sample in samples])
+    failed_N = invalid_N.clone()
     inapplicable = inapplicable or {}
     for name, value_N in values.items():
         failed_N |= value_N.isnan() & ~inapplicable[name] if name in inapplicable else value_N.isnan()
@@ -121,7 +127,7 @@ def summarize_evaluation(
     filled = dict(values)
     for name in signs.keys() & values.keys():
         worst = _find_worst_score(values[name], base.per_sample.get(name, ()) if base else (), signs[name])
-        filled[name] = values[name].masked_fill(values[name].isnan(), worst)
+        filled[name] = values[name].masked_fill(invalid_N, worst)
     scores = compute_evaluation_scores(filled, weights, combine, base=base, inapplicable=inapplicable)
     unmeasured = [name for name, mask_N in inapplicable.items() if mask_N.all()]
     per_sample = {name: score_N.tolist() for name, score_N in scores.items() if name not in unmeasured}
@@ -145,6 +151,10 @@ def summarize_evaluation(
         if base is not None and name in base.per_sample:
             difference_N = np.asarray(column) - np.asarray(base.per_sample[name])
             gains[name] = gain_interval(difference_N, prompt_ids)
+            has_other_gaps = not np.array_equal(np.isnan(column), np.isnan(base.per_sample[name]))
+            if has_other_gaps and (name == "reward" or name in signs):
+                # Means over different samples are not comparable, and would choose the round by its gaps.
+                metrics[name] = _move_interval(metrics[name], base.metrics[name].mean + gains[name].mean)
     return Evaluation(
         guidance_scale=guidance_scale,
         metrics=metrics,
@@ -154,7 +164,11 @@ def summarize_evaluation(
         modality="image" if any(sample.image is not None for sample in samples) else "text",
         judges=tuple(name for name in judges if name not in unmeasured),
         is_offline=is_offline,
-        statistics={**_measure_duplicates(samples, values, weights), **(statistics or {})},
+        statistics={
+            INVALID: int(invalid_N.sum()),
+            **_measure_duplicates(samples, values, weights),
+            **(statistics or {}),
+        },
     )
 
 
@@ -191,6 +205,11 @@ def _find_worst_score(value_N: torch.Tensor, base_values: Sequence[float], sign:
     """Return the worst score of this model and the base model. `sign` is -1 if lower is better."""
     known = [value for value in (*value_N.tolist(), *base_values) if not math.isnan(value)]
     return min(known, key=lambda value: sign * value, default=math.nan)
+
+
+def _move_interval(interval: Interval, mean: float) -> Interval:
+    shift = mean - interval.mean
+    return replace(interval, mean=mean, low=interval.low + shift, high=interval.high + shift)
 
 
 def _measure_duplicates(

@@ -14,6 +14,7 @@ from .evaluation import (
     BLANK,
     DUPLICATES,
     ENTROPY,
+    INVALID,
     PREDICTION_NORM,
     PROMPT_DISTANCE,
     REPETITION,
@@ -89,8 +90,9 @@ def list_defects(evaluation: Evaluation, base: Evaluation) -> list[str]:
     """Describe each measure of health that is much worse than the base model's, as a clause for the user."""
     total = count_samples(evaluation)
     defects = []
-    if _has_risen(evaluation.failed, base.failed, total, MAX_UNSCORED_RISE):
-        defects.append(f"{evaluation.failed} of {total} samples are invalid or unscored (base model: {base.failed})")
+    invalid, base_invalid = (int(side.statistics.get(INVALID, side.failed)) for side in (evaluation, base))
+    if _has_risen(invalid, base_invalid, total, MAX_UNSCORED_RISE):
+        defects.append(f"{invalid} of {total} samples are invalid (base model: {base_invalid})")
 
     blank = int(evaluation.statistics.get(BLANK, 0))
     base_blank = int(base.statistics.get(BLANK, 0))
@@ -117,6 +119,15 @@ def list_defects(evaluation: Evaluation, base: Evaluation) -> list[str]:
     if norm_ratio >= MAX_NORM_RATIO:
         defects.append(f"the prediction norm is {norm_ratio:.2f} times the base model's")
     return defects
+
+
+def describe_unscored(evaluation: Evaluation, base: Evaluation) -> str | None:
+    """Return a clause for the user if far more samples lack a combined reward. They may be the model's worst."""
+    total = count_samples(evaluation)
+    count, base_count = (sum(map(math.isnan, side.per_sample.get("reward", ()))) for side in (evaluation, base))
+    if not _has_risen(count, base_count, total, MAX_UNSCORED_RISE):
+        return None
+    return f"{count} of {total} samples could not be scored (base model: {base_count})"
 
 
 def describe_truncation(evaluation: Evaluation, base: Evaluation) -> str | None:

@@ -31,6 +31,7 @@ from .health import (
     compute_diversity_ratio,
     compute_norm_ratio,
     describe_truncation,
+    describe_unscored,
     list_defects,
 )
 from .history import SMALL_EFFECT, History
@@ -267,6 +268,9 @@ def _classify_gain(evidence: History, round: int, history: History) -> Finding:
     if gain.high < 0:
         advice = f"Do not use this LoRA. {_advise_smaller_steps(history, round)}"
         return Finding("unimproved", f"{reason}, which is significantly worse", advice, WORSE_OVERALL)
+    if unscored := describe_unscored(evidence.evaluations[round], evidence.base):
+        advice = f"Check why the reward fails, and then run `raftdiff evaluate {evidence.config.folder}`."
+        return Finding("inconclusive", f"{reason}, but {unscored}", advice)
     if (gain.low > 0 or gain.count < MIN_COUNT) and _needs_blind_votes(evidence):
         advice = "Vote blind on the LoRA and the base model in the Vote tab of `raftdiff app`."
         return Finding("inconclusive", f"{reason}, but a reward that was fitted to random votes would rise too", advice)

@@ -178,7 +178,7 @@ def test_missing_statistic_drops_pair():
         ({"judges": ["brightness"], "penalties": ["brightness"]}, 113),
     ],
 )
-def test_missing_score_counts_as_worst_of_both_models(settings, worst):
+def test_invalid_sample_counts_as_worst_of_both_models(settings, worst):
     base = summarize_samples(make_gray_samples(), **settings)
     after = summarize_samples(make_gray_samples(brighter=10, invalid=[5]), base=base, **settings)
     assert after.per_sample["brightness"] == (111, 112, 113, worst)

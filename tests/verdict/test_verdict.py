@@ -59,11 +59,43 @@ def test_run_without_recorded_distances_is_judged_by_its_reward():
 
 
 @pytest.mark.parametrize(("num_empty", "kind"), [(2, "healthy"), (10, "broken"), (48, "broken")])
-def test_many_unscored_samples_break_a_model(num_empty, kind):
+def test_many_invalid_samples_break_a_model(num_empty, kind):
     run = SimulatedRun().add(SimulatedRun().write_texts(), clip=0)
     score_N = run.draw_scores(4)
     score_N[:num_empty] = math.nan
     run.add([""] * num_empty + run.write_texts("new")[num_empty:], clip=score_N)
+    assert run.verdict.kind == kind
+
+
+@pytest.mark.parametrize("name", ["clip", "oracle"])
+@pytest.mark.parametrize("failing_round", [0, 1])
+@pytest.mark.parametrize("num_failed", [5, 11])
+def test_failures_of_a_reward_are_left_out_for_both_models(name, failing_round, num_failed):
+    run = SimulatedRun()
+    images = run.draw_images()
+    score_N = np.sort(run.draw_scores(0))
+    for round in range(2):
+        scores = {"clip": score_N.copy(), "oracle": score_N.copy()}
+        if round == failing_round:
+            scores[name][:num_failed] = math.nan
+        run.add(images, **scores)
+    assert run.verdict.kind == "unchanged"
+    for metric in ("reward", "clip", "oracle"):
+        assert run.exported.gains[metric].mean == 0
+        assert run.history.get_mean(metric, 1) == pytest.approx(run.history.get_mean(metric, 0))
+
+
+def test_failures_on_the_worst_samples_do_not_choose_the_round():
+    run = SimulatedRun()
+    score_N = np.sort(run.draw_scores(0))
+    run.add(clip=score_N).add(clip=score_N + 1.1)
+    assert run.add(clip=np.where(np.arange(run.size) < 6, math.nan, score_N + 1)).verdict.round == 1
+
+
+@pytest.mark.parametrize(("num_failed", "kind"), [(3, "healthy"), (11, "inconclusive")])
+def test_gain_is_not_trusted_if_many_more_samples_lack_a_score(num_failed, kind):
+    run = SimulatedRun().add(clip=0)
+    run.add(clip=np.where(np.arange(run.size) < num_failed, math.nan, run.draw_scores(2)))
     assert run.verdict.kind == kind
 
 

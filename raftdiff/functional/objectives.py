@@ -290,8 +290,7 @@ def compute_scale(base_values: Sequence[float]) -> Moments:
     A constant reward keeps its own unit, as in scikit-learn's `StandardScaler`.
     """
     moments = compute_moments(torch.tensor(base_values, dtype=torch.float64))
-    is_constant = moments.deviation <= 1e-6 * abs(moments.mean)  # up to the rounding of float32
-    return replace(moments, variance=1.0) if is_constant else moments
+    return replace(moments, variance=1.0) if moments.is_constant else moments
 
 
 def compute_evaluation_scores(

@@ -89,6 +89,9 @@ def _lacks_signal(history: History, num_rounds_left: int) -> bool:
         return False
     if any(history.evaluations[round].gains["reward"].low > 0 for round in history.rounds):
         return False
+    if history.useful_gain == 0:  # successes can be too rare for an evaluation, so no sample at all may have had one
+        has_varied = not all(moments.is_constant for moments in history.reports[-1].moments.values())
+        return not has_varied and all(history.compare("reward", round).mean == 0 for round in history.rounds)
     num_trained = len(history.reports) - 1
     highest_pace = history.compare("reward", history.rounds[-1]).high / num_trained
     return highest_pace * (num_trained + num_rounds_left) < history.useful_gain

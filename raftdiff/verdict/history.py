@@ -5,16 +5,18 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import Literal
 
 import numpy as np
+import torch
 
 from raftdiff.config.recipes import DEFAULTS
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import Evaluation, Interval, PairedEvaluation, RoundReport
 from raftdiff.functional.intervals import bonferroni_level, difference_interval, gain_interval
-from raftdiff.functional.objectives import compute_scale
+from raftdiff.functional.objectives import compute_moments
 
 from .evaluation import HELD_OUT_PAIRS, count_samples, get_mean
 
@@ -22,6 +24,13 @@ SMALL_EFFECT = 0.2  # in stds. The least change that matters
 PAIR_STD = 0.5  # of the outcome of a held-out pair under the base model
 
 Trend = Literal["rises", "stalls", "falls"]
+
+
+@lru_cache(maxsize=64)  # each comparison of a round asks for the base model's
+def _compute_std(values: tuple[float, ...]) -> float:
+    """Return the std of scores without their outliers, or 0 if they are constant."""
+    moments = compute_moments(torch.tensor(values, dtype=torch.float64))
+    return 0.0 if moments.is_constant else moments.deviation
 
 
 def list_ancestors(reports: Sequence[RoundReport]) -> list[RoundReport]:
@@ -88,12 +97,24 @@ class History:
 
     @property
     def useful_gain(self) -> float:
-        """The least gain that matters, in the unit of the objective."""
-        return SMALL_EFFECT * (PAIR_STD if self.objective == HELD_OUT_PAIRS else self.compute_base_std("reward"))
+        """The least gain that matters, in the unit of the objective.
 
-    def compute_base_std(self, name: str) -> float:
-        """Return the std of a reward among the base model's samples, without its outliers."""
-        return compute_scale(self.base.per_sample[name]).deviation
+        It is 0 if a round earns a reward that the base model never does, because any success is then beyond its range.
+        """
+        if self.objective == HELD_OUT_PAIRS:
+            return SMALL_EFFECT * PAIR_STD
+        if any(self._is_newly_earned(name) for name in self.rewards if name in self.config.trained_rewards):
+            return 0.0
+        return self.compute_useful_change("reward")
+
+    def _is_newly_earned(self, name: str) -> bool:
+        if self.compute_useful_change(name) > 0:
+            return False
+        return any(self.orient(name, self.compare(name, round)).mean > 0 for round in self.rounds)
+
+    def compute_useful_change(self, name: str) -> float:
+        """Return the least change in a reward that matters, from the std of the base model's scores. It may be 0."""
+        return SMALL_EFFECT * _compute_std(tuple(self.base.per_sample[name]))
 
     @property
     def objective(self) -> str | None:
@@ -166,6 +187,8 @@ class History:
                 f"the rounds were evaluated on {num_samples} samples, which is not a multiple of {seeds_per_prompt}; "
                 "set evaluation.seeds_per_prompt to the value that the run started with"
             )
+        if num_samples == seeds_per_prompt:  # the seeds of a single prompt are the observations
+            seeds_per_prompt = 1
         return [str(index // seeds_per_prompt) for index in range(num_samples)]
 
     def list_changed_rewards(self, round: int) -> tuple[list[str], list[str]]:

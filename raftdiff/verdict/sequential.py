@@ -13,7 +13,7 @@ from raftdiff.core.types import FinalPart, PairedEvaluation
 from raftdiff.functional.intervals import MIN_COUNT
 
 from .faults import find_sample_fault
-from .history import SMALL_EFFECT, History
+from .history import History
 
 EARLY_LEVEL = 0.998  # of the interval that ends the test before its last look
 MAX_SEED_FACTOR = 3.5  # 7 seeds of 48 prompts find a useful gain in 4 of 5 runs (docs/results.md#error-rates)
@@ -85,4 +85,4 @@ def _is_gain_open(evidence: History, round: int) -> bool:
 def _is_loss_open(evidence: History, round: int, name: str) -> bool:
     """Return whether a reward is worse on average, which may be chance, and may be a loss that matters."""
     gain = evidence.orient(name, evidence.compare_at_level(name, round, level=EARLY_LEVEL))
-    return gain.mean < 0 and not gain.excludes_zero and -gain.low >= SMALL_EFFECT * evidence.compute_base_std(name)
+    return gain.mean < 0 and not gain.excludes_zero and -gain.low >= evidence.compute_useful_change(name)

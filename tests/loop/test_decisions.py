@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
 import pytest
 
-from raftdiff.core.types import Phase
+from raftdiff.core.types import Moments, Phase
 from raftdiff.loop.early_stopping import Decision, decide
 from raftdiff.storage.checkpoints import CheckpointManager
 from support.simulated_runs import SimulatedRun
@@ -69,3 +70,21 @@ def test_undone_round_sets_no_peak_for_a_held_out_reward(tmp_path):
 def test_falling_held_out_cost_is_no_harm(tmp_path):
     run = SimulatedRun(held_out_rewards=[{"name": "cost", "weight": -1}]).add(clip=0, cost=0).add(clip=2, cost=-2)
     assert steer(run, tmp_path) == [Decision("continue")]
+
+
+@pytest.mark.parametrize(
+    ("successes", "training_variance", "action"),
+    [
+        ((2, 1, 2), 0.0, "continue"),
+        ((1, 2, 0), 0.0, "continue"),
+        ((0, 0, 0), 0.03, "continue"),
+        ((0, 0, 0), 0.0, "stop"),
+    ],
+)
+def test_rare_successes_are_a_signal(tmp_path, successes, training_variance, action):
+    run = SimulatedRun({"solved": 1.0})
+    for count in (0, *successes):
+        run.add(solved=(np.arange(run.size) < count).astype(float))
+    moments = {"solved": Moments(count=1000, mean=training_variance, variance=training_variance)}
+    run.reports[0] = replace(run.reports[0], moments=moments)
+    assert steer(run, tmp_path)[-1].action == action

@@ -266,6 +266,35 @@ def test_gain_in_a_single_reward_is_not_dismissed():
     assert "rating got better" in run.verdict.summary
 
 
+def succeed(run: SimulatedRun, count: int) -> np.ndarray:
+    """Return scores of 0, and 1 for `count` evenly spaced samples."""
+    return np.isin(np.arange(run.size), np.linspace(0, run.size - 1, count).astype(int)).astype(float)
+
+
+@pytest.mark.parametrize(("unit", "weight"), [(1, 1), (0.01, 1), (100, 1), (-1, -1)])
+@pytest.mark.parametrize(("prompts", "seeds"), [(48, 7), (1, 336)])
+def test_rare_success_is_a_gain_if_the_base_model_has_none(unit, weight, prompts, seeds):
+    run = SimulatedRun({"solved": weight}, prompts=prompts, seeds=seeds)
+    run.add(solved=succeed(run, 0)).add(solved=unit * succeed(run, 10))
+    assert run.verdict.kind == "healthy"
+
+
+@pytest.mark.parametrize("successes", [0, 2])
+@pytest.mark.parametrize(("prompts", "seeds"), [(48, 2), (1, 96)])
+def test_evaluation_looks_on_for_a_success_that_the_base_model_never_has(successes, prompts, seeds):
+    run = SimulatedRun({"solved": 1.0}, prompts=prompts, seeds=seeds)
+    run.add(solved=succeed(run, 0)).add(solved=succeed(run, successes))
+    assert choose_next_look(run.config, "held-out", run.pair) == 2 * seeds
+    assert run.verdict.kind == "inconclusive"
+
+
+def test_flat_second_reward_does_not_hide_a_rare_success():
+    run = SimulatedRun({"clip": 1.0, "solved": 1.0}, prompts=48, seeds=7)
+    score_N = run.draw_scores(0)
+    run.add(clip=score_N, solved=succeed(run, 0)).add(clip=score_N, solved=succeed(run, 10))
+    assert run.verdict.summary.startswith("Use this LoRA: solved got better")
+
+
 def test_reward_outranks_pairs_as_objective():
     run = SimulatedRun().add(clip=0, right_pairs=(15, 30)).add(clip=0, right_pairs=(30, 30))
     assert run.verdict.kind == "inconclusive"

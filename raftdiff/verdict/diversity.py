@@ -7,6 +7,7 @@ import re
 from collections.abc import Sequence
 from itertools import combinations, pairwise
 from statistics import fmean
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -14,17 +15,26 @@ from scipy.spatial.distance import pdist
 from torch.nn.functional import adaptive_avg_pool2d
 
 from raftdiff.core.reward import DistanceMetric, Features, split_frames
-from raftdiff.core.types import Sample
+from raftdiff.core.types import Prompt, Sample
 
 THUMBNAIL_SIZE = 32  # height and width at which pixels are compared
 MAX_COMPARED_SAMPLES = 128  # of which all pairs are compared
 MAX_LABEL_WORDS = 2
+MIN_ACCURACY = 0.25  # of short answers that count as labels
 # Between neighboring pixels of a thumbnail, 0 to 1 (benchmarks/log.md, "Attempts to fool the verdict").
 MIN_EDGE_CONTRAST = 0.1
 COMMON_LABEL = re.compile(r"yes|no|true|false|\w|-?[\d.,]+")
 
 Signature = np.ndarray | set[object]
 """What the distances of a sample are computed from: its pixels at 32x32, or the bigrams of its text."""
+
+
+class GradedAnswer(NamedTuple):
+    """A short answer with its score under one reward."""
+
+    prompt_id: str
+    answer: str
+    score: float
 
 
 def compute_pixel_features(samples: Sequence[Sample]) -> torch.Tensor:
@@ -88,21 +98,25 @@ def compute_repetition(texts: Sequence[str]) -> float:
 
 
 def compute_duplicate_fraction(
-    texts: Sequence[str], prompt_ids: Sequence[str], scores: Sequence[Sequence[float]] = ()
+    texts: Sequence[str], prompts: Sequence[Prompt], scores: Sequence[Sequence[float]] = ()
 ) -> float:
     """Compute the fraction of pairs from different prompts that are the same answer, or NaN without such a pair.
 
-    Labels do not count, because many prompts rightly share them. Yes, no, letters and numbers are labels. So are other
-    short answers, unless all rewards pay for them whatever the prompt.
+    Labels do not count, because many prompts rightly share them. Yes, no, letters and numbers are labels. Other short
+    answers are labels if the prompts name them, or if a reward grades them as right or wrong.
 
     Args:
         texts: N texts.
-        prompt_ids: the prompt of each.
-        scores: the N scores of each trained reward.
+        prompts: the prompt of each.
+        scores: the N scores of each trained reward, where higher is better.
     """
     answers = [_normalize_answer(text) for text in texts]
-    labels = {answer for answer in answers if len(answer.split()) <= MAX_LABEL_WORDS}
-    if scores and not any(_has_right_answers(texts, prompt_ids, score_N) for score_N in scores):
+    prompt_ids = [prompt.id for prompt in prompts]
+    short = [index for index, answer in enumerate(answers) if len(answer.split()) <= MAX_LABEL_WORDS]
+    labels = {answers[index] for index in short}
+    named = {answers[index] for index in short if _names_answer(prompts[index], answers[index])}
+    graded = [[GradedAnswer(prompt_ids[i], answers[i], score_N[i]) for i in short] for score_N in scores]
+    if scores and len(named) < 2 and not any(map(_has_right_answers, graded)):
         labels = {label for label in labels if COMMON_LABEL.fullmatch(label)}
     pairs = _list_pairs_across_prompts(prompt_ids)
     duplicates = [i for i, j in pairs if answers[i] == answers[j] and answers[i] not in labels]
@@ -114,22 +128,32 @@ def _normalize_answer(text: str) -> str:
     return " ".join(text.lower().split()).rstrip(".! ")
 
 
-def _has_right_answers(texts: Sequence[str], prompt_ids: Sequence[str], score_N: Sequence[float]) -> bool:
-    """Return whether the scores of a reward suggest that the best answer depends on the prompt.
+def _names_answer(prompt: Prompt, answer: str) -> bool:
+    """Return whether an answer is in the text of its prompt, like a choice, or is the value of one of its columns."""
+    columns = [_normalize_answer(value) for value in prompt.metadata.values() if isinstance(value, str)]
+    is_in_text = re.search(rf"(?<!\w){re.escape(answer)}(?!\w)", prompt.text.lower()) is not None
+    return bool(answer) and (is_in_text or answer in columns)
 
-    A model that makes mistakes gets different scores for the same text. One that makes none mostly gets the top
-    score, with several answers, but with only one for each prompt.
+
+def _has_right_answers(graded: Sequence[GradedAnswer]) -> bool:
+    """Return whether a reward finds one answer right for each prompt, and not the same for all.
+
+    That the score of an answer varies with the prompt does not show this, because that of a stock phrase may too.
     """
-    scored = [index for index, score in enumerate(score_N) if not math.isnan(score)]
-    score_by_text = {texts[index]: score_N[index] for index in scored}
-    # The score of a reward model varies a little with its batch.
-    if not all(math.isclose(score_N[index], score_by_text[texts[index]], rel_tol=0.01) for index in scored):
-        return True
-    top_score = max(score_by_text.values(), default=math.nan)
-    best = [(prompt_ids[index], _normalize_answer(texts[index])) for index in scored if score_N[index] == top_score]
-    answer_by_prompt = dict(best)
-    is_consistent = all(answer == answer_by_prompt[prompt_id] for prompt_id, answer in best)
-    return is_consistent and len(set(answer_by_prompt.values())) > 1 and len(best) > len(scored) / 2
+    graded = [entry for entry in graded if not math.isnan(entry.score)]
+    if not graded:
+        return False
+    top, bottom = max(entry.score for entry in graded), min(entry.score for entry in graded)
+    margin = (top - bottom) / 4
+    right = [entry for entry in graded if entry.score > top - margin]
+    wrong = [entry for entry in graded if entry.score < bottom + margin]
+    has_two_levels = len(right) + len(wrong) == len(graded)
+    has_mistakes = bool({entry.answer for entry in right} & {entry.answer for entry in wrong})
+    if not (has_two_levels and has_mistakes):  # then only a tie for the top score shows that answers are right
+        right = [entry for entry in graded if math.isclose(entry.score, top, rel_tol=1e-3)]
+    answer_by_prompt = {entry.prompt_id: entry.answer for entry in right}
+    is_consistent = all(entry.answer == answer_by_prompt[entry.prompt_id] for entry in right)
+    return is_consistent and len(set(answer_by_prompt.values())) > 1 and len(right) >= MIN_ACCURACY * len(graded)
 
 
 def _list_pairs_across_prompts(prompt_ids: Sequence[str]) -> list[tuple[int, int]]:

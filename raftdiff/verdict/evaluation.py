@@ -218,9 +218,9 @@ def _measure_duplicates(
     """Return the statistic `DUPLICATES`, if the samples are texts."""
     valid = [index for index, sample in enumerate(samples) if sample.text and sample.invalid_reason is None]
     texts = [samples[index].text or "" for index in valid]
-    prompt_ids = [samples[index].prompt.id for index in valid]
+    prompts = [samples[index].prompt for index in valid]
     scores = [(weights[name] * value_N[valid]).tolist() for name, value_N in values.items() if weights.get(name)]
-    return drop_nan({DUPLICATES: compute_duplicate_fraction(texts, prompt_ids, scores)})
+    return drop_nan({DUPLICATES: compute_duplicate_fraction(texts, prompts, scores)})
 
 
 def _check_same_size(base: Evaluation, num_samples: int) -> None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from difflib import SequenceMatcher
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -86,6 +88,29 @@ def test_fixed_phrase_is_a_collapse(tmp_path):
     assert result.aligned[0].gains["phrase"].low > 0.5
     assert result.verdict.kind == "collapsed"
     assert result.reports[2].phase.lr_scale == 0.5  # the run went back
+
+
+def test_short_phrase_whose_score_varies_with_the_prompt_is_a_collapse(tmp_path):
+    def resemble(texts: Sequence[str], prompts: Sequence[str]) -> list[float]:
+        pairs = zip(prompts, texts, strict=True)
+        return [SequenceMatcher(None, f"{prompt} {text}", f"{prompt} is bad.").ratio() for prompt, text in pairs]
+
+    colors_and_shapes = product(["red", "blue", "green", "yellow"], ["circle", "square", "triangle", "cross"])
+    config = make_text_config(
+        tmp_path,
+        rounds=6,
+        model={"path": "shapes"},
+        adapter={"rank": 8, "targets": "linear"},
+        prompts={"source": [f"The {color} {shape}" for color, shape in colors_and_shapes]},
+        rewards=[{"name": "phrase"}],
+        sampling={"samples_per_prompt": 16, "batch_size": 256},
+        training={"learning_rate": 3e-3, "batch_size": 16, "steps": 10},
+        evaluation={"every": 6},
+    )
+    result = run_rounds(build(config, rewards={"phrase": FunctionReward(resemble, "phrase")}))
+    answers = Counter(sample.text for sample in open_evaluation_store(result.folder, 1.0).list_samples(6))
+    assert sum(count for _, count in answers.most_common(2)) >= 20, answers
+    assert result.verdict.kind == "collapsed", answers
 
 
 def test_format_reward_that_base_model_always_passes_keeps_its_unit(tmp_path):

@@ -26,6 +26,7 @@ class ClipReward(DifferentiableReward):
     """CLIP score: 100 times the cosine similarity of the image and prompt embeddings, from any CLIP or SigLIP."""
 
     name = "clip"
+    meaning: str | None = "follows prompts"
 
     def __init__(
         self,
@@ -94,6 +95,7 @@ class PickScoreReward(ClipReward):
     """Human preference for the image given the prompt, predicted by PickScore, a CLIP fine-tuned on Pick-a-Pic."""
 
     name = "pickscore"
+    meaning = None
 
     def __init__(
         self,
@@ -133,6 +135,7 @@ class HpsV2Reward(ClipReward):
     """Human preference for the image given the prompt, predicted by HPS v2, a CLIP fine-tuned on rankings."""
 
     name = "hpsv2"
+    meaning = None
     file = "HPS_v2_compressed.pt"
 
     def __init__(

@@ -43,6 +43,7 @@ class ReferenceSimilarityReward(ReferenceReward):
     """Similarity to a folder of example images in content or style, by DINOv2, SigLIP or CLIP features."""
 
     name = REFERENCE_REWARD
+    meaning = "matches your examples"
 
     def __init__(
         self,

@@ -74,6 +74,9 @@ class Reward(ABC):
     is_statistic: bool = False
     """Whether it only describes samples, such as their file size, and does not measure quality. As a held-out reward it
     is then reported, but does not affect the verdict on a run."""
+    meaning: str | None = None
+    """What a model with a high score does, if that is plain. The verdict then says "it follows prompts worse" for
+    "follows prompts"."""
     scorings: int = 0
     """Samples scored so far, for cost tracking. The training loop updates it."""
     models: Sequence[torch.nn.Module] = ()

@@ -23,7 +23,8 @@ from raftdiff.storage.metrics import find_comfyui_lora, flatten_metrics
 from raftdiff.storage.reference_matches import MatchStore
 from raftdiff.storage.samples import open_evaluation_store
 from raftdiff.verdict.history import History
-from raftdiff.verdict.verdict import Verdict, collect_evidence, compute_run_verdict, describe_other_prompts
+from raftdiff.verdict.verdict import Verdict, collect_evidence, compute_run_verdict
+from raftdiff.verdict.wording import describe_other_prompts
 
 from .charts import build_held_out_curves, draw_chart
 from .formatting import format_interval

@@ -79,6 +79,7 @@ class ShapesOracleReward(_OracleReward):
 
     modality: Modality = "image"
     name = "shapes-oracle"
+    meaning = "follows prompts"
     strict_name = "shapes-strict"
     requirement = require("a shapes caption", lambda prompt: try_parse(parse_caption, prompt.text) is not None)
 

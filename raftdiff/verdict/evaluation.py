@@ -80,6 +80,7 @@ def summarize_evaluation(
     kl: Sequence[float] = (),
     judges: Sequence[str] = (),
     penalties: Sequence[str] = (),
+    meanings: Mapping[str, str] | None = None,
     is_offline: bool = False,
     base: Evaluation | None = None,
     inapplicable: Mapping[str, torch.Tensor] | None = None,
@@ -100,6 +101,7 @@ def summarize_evaluation(
         kl: for texts, log p(text) - log p_base(text) in nats, [N].
         judges: the names of the held-out rewards. See `Evaluation.judges`.
         penalties: the names of the held-out rewards for which lower is better.
+        meanings: see `Evaluation.meanings`.
         is_offline: see `Evaluation.is_offline`.
         base: the base model's evaluation at the same guidance scale, to compute gains over.
         inapplicable: bool [N] by reward name, True for the samples that it does not apply to. They are no failures.
@@ -163,6 +165,7 @@ def summarize_evaluation(
         failed=int(failed_N.sum()),
         modality="image" if any(sample.image is not None for sample in samples) else "text",
         judges=tuple(name for name in judges if name not in unmeasured),
+        meanings=meanings or {},
         is_offline=is_offline,
         statistics={
             INVALID: int(invalid_N.sum()),

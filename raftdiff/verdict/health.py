@@ -35,6 +35,7 @@ MAX_ENTROPY_RISE = 1.0  # nats per token
 # The prediction norm over the base model's. These limits are chosen, not tuned.
 HIGH_NORM_RATIO = 1.1
 MAX_NORM_RATIO = 1.3
+NOTABLE_DIVERSITY_LOSS = 0.2  # of the base model's diversity. Chosen, not tuned
 STRONG_PROMPT_EFFECT = 0.4  # in Jaccard distance. Translations have about 0.6, and free continuations 0
 MIN_COUNT_FOR_PROMPT_EFFECT = 24  # samples
 MANY_ANSWERS = 7  # more count as no more diverse. Half of it lies between three stock answers and a choice of four
@@ -57,16 +58,32 @@ def compute_diversity_ratio(evaluation: Evaluation, base: Evaluation) -> float:
     The texts of one prompt do not count, because many tasks have one right answer. If prompts largely determine the
     base model's texts, the diversity that is due to the prompts must remain too. It is 1 if nothing is measured.
     """
-    ratios = []
-    if count_samples(evaluation) >= MIN_COUNT:  # the distance of a few pairs halves by chance
-        distance, base_distance = (side.statistics.get(PROMPT_DISTANCE, math.nan) for side in (evaluation, base))
-        ratios.append(_divide(distance, base_distance))
-        ratios.append(_count_answers(evaluation) / _count_answers(base))
+    ratios = _list_ratios_across_prompts(evaluation, base)
     if evaluation.modality == "image":
-        ratios.append(_divide(get_mean(evaluation, "diversity"), get_mean(base, "diversity")))
+        ratios.append(_compute_ratio_within_prompts(evaluation, base))
     elif count_samples(base) >= MIN_COUNT_FOR_PROMPT_EFFECT and _compute_prompt_effect(base) >= STRONG_PROMPT_EFFECT:
         ratios.append(_compute_prompt_effect(evaluation) / _compute_prompt_effect(base))
     return min((ratio for ratio in ratios if not math.isnan(ratio)), default=1.0)
+
+
+def find_diversity_loss(evaluation: Evaluation, base: Evaluation) -> float | None:
+    """Return the fraction of the diversity that is lost, across prompts or within them, if it is worth mentioning."""
+    ratios = _list_ratios_across_prompts(evaluation, base)
+    gain = evaluation.gains.get("diversity")
+    if gain and gain.high < 0:  # a few prompts with two seeds each lose that much by chance
+        ratios.append(_compute_ratio_within_prompts(evaluation, base))
+    return max((1 - ratio for ratio in ratios if 1 - ratio >= NOTABLE_DIVERSITY_LOSS), default=None)
+
+
+def _list_ratios_across_prompts(evaluation: Evaluation, base: Evaluation) -> list[float]:
+    if count_samples(evaluation) < MIN_COUNT:  # the distance of a few pairs halves by chance
+        return []
+    distance, base_distance = (side.statistics.get(PROMPT_DISTANCE, math.nan) for side in (evaluation, base))
+    return [_divide(distance, base_distance), _count_answers(evaluation) / _count_answers(base)]
+
+
+def _compute_ratio_within_prompts(evaluation: Evaluation, base: Evaluation) -> float:
+    return _divide(get_mean(evaluation, "diversity"), get_mean(base, "diversity"))
 
 
 def _compute_prompt_effect(evaluation: Evaluation) -> float:

@@ -192,14 +192,27 @@ class History:
         return [str(index // seeds_per_prompt) for index in range(num_samples)]
 
     def list_changed_rewards(self, round: int) -> tuple[list[str], list[str]]:
-        """Return the names of the rewards that are significantly better than the base model's, and of worse ones."""
+        """Return the names of the rewards that are significantly better than the base model's, and of worse ones.
+
+        A change that is certainly too small to matter does not count.
+        """
         risen: list[str] = []
         fallen: list[str] = []
         for name in self.rewards:
             gain = self.orient(name, self.compare(name, round))
-            if gain.excludes_zero:
+            if gain.excludes_zero and max(gain.high, -gain.low) >= self.compute_useful_change(name):
                 (risen if gain.mean > 0 else fallen).append(name)
         return risen, fallen
+
+    def list_useful_gains(self, round: int) -> list[str]:
+        """Return the names of the rewards that have gained enough to matter. Empty if another one is worse."""
+        risen, fallen = self.list_changed_rewards(round)
+        useful = [name for name in risen if abs(self.compare(name, round).mean) >= self.compute_useful_change(name)]
+        return [] if fallen else useful
+
+    def rules_out_gain(self, round: int) -> bool:
+        """Return whether the gain in the objective is too small to matter, and no single reward makes up for that."""
+        return self.compare(self.objective, round).high < self.useful_gain and not self.list_useful_gains(round)
 
     def compute_effect_size(self, name: str, round: int, reference: int = 0) -> float:
         """Return the absolute change of a reward from another round, in the larger of the two models' stds."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
 from raftdiff.config.schema import PREFERENCE_REWARD, RunConfig
-from raftdiff.core.types import BlindTest, Evaluation, FinalPart, Interval, PairedEvaluation, RoundReport
+from raftdiff.core.types import BlindTest, FinalPart, PairedEvaluation, RoundReport
 from raftdiff.functional.intervals import MIN_COUNT
 
 from .advice import (
@@ -24,20 +24,24 @@ from .advice import (
     suggest_training_size,
 )
 from .evaluation import HELD_OUT_PAIRS
-from .faults import Fault, choose_export_round, find_fault, find_large_loss, find_sample_fault, has_changed
-from .health import (
-    HIGH_NORM_RATIO,
-    compute_change,
-    compute_diversity_ratio,
-    compute_norm_ratio,
-    describe_truncation,
-    describe_unscored,
-    list_defects,
+from .faults import Fault, choose_export_round, find_fault, find_large_loss, has_changed
+from .health import compute_change, compute_diversity_ratio, describe_truncation, describe_unscored, list_defects
+from .history import History
+from .wording import (
+    describe_gain,
+    describe_other_prompts,
+    describe_rewards,
+    format_changes,
+    join_names,
+    list_gains,
+    list_losses,
+    list_symptoms,
+    list_unmoved,
 )
-from .history import SMALL_EFFECT, History
 
 GOOD_COUNT = 48  # of evaluation prompts, seeds or pairs (docs/results.md#error-rates)
 MAX_EVAL_FRACTION = 0.5  # of the pairs; advice holds out no more
+ON_OTHER_PROMPTS = "on other kinds of prompts"
 
 Kind = Literal["unchanged", "broken", "collapsed", "over-optimized", "inconclusive", "unimproved", "healthy"]
 SEVERITY: dict[Kind, int] = {
@@ -52,7 +56,7 @@ SEVERITY: dict[Kind, int] = {
 """The most severe finding among the evaluations of a model is its verdict."""
 RECOMMENDATIONS: dict[Kind, str] = {
     "healthy": "Use {model}",
-    "inconclusive": "Judge {model} yourself, because the scores cannot tell yet",
+    "inconclusive": "Judge {model} yourself, because it has no clear gain overall",
     "unimproved": "There is no reason to use {model}, because it has no useful gain overall",
     "unchanged": "There is no reason to use {model}, because it changes almost nothing",
     "over-optimized": "Do not use {model}, because it gained in one reward at the cost of another",
@@ -62,7 +66,13 @@ RECOMMENDATIONS: dict[Kind, str] = {
 TRADE_OFF = "Use {model} if you accept the trade-off"
 WORSE_OVERALL = "Do not use {model}, because it is worse overall"
 WON_BLIND_TEST = "Use {model}, because you preferred it in blind votes"
+NO_OBJECTIVE = "Judge {model} yourself, because no reward measures its goal"
+# A list of gains would contradict these.
 LOST_BLIND_TEST = "Do not use {model}, because it lost your blind votes"
+NEEDS_BLIND_TEST = "Judge {model} in a blind test, because only your votes can tell whether it is better"
+TOO_FEW_SCORES = "Judge {model} yourself, because there are too few scores to tell"
+TOO_SMALL = "There is no reason to use {model}, because its gain is real, but too small to matter"
+WITHOUT_GAINS = (LOST_BLIND_TEST, NEEDS_BLIND_TEST, TOO_FEW_SCORES, TOO_SMALL)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -175,69 +185,62 @@ def judge_model(
     main = _classify(evidence, round, history)
     if blind_test and blind_test.round == round:
         main = _apply_blind_test(main, blind_test, find_fault(evidence, round))
-    findings = [(use, _classify_use(use, round)) for use in _list_other_uses(config, final)]
-    problems = [(use, finding) for use, finding in findings if finding]
+    uses = _list_other_uses(config, final)
+    problems = [(use, finding) for use in uses if (finding := _classify_use(use, round))]
     problems.sort(key=lambda problem: -SEVERITY[problem[1].kind])
+    elsewhere = {f"at {use.name}": use.evidence for use in uses}
+    if "other-prompts" in final:  # a loss there changes no verdict, because a LoRA may be for a special purpose
+        elsewhere[ON_OTHER_PROMPTS] = History.from_pair(config, final["other-prompts"])
 
     if problems and SEVERITY[problems[0][1].kind] > SEVERITY[main.kind]:
         use, decisive = problems.pop(0)
-        summary = _summarize(use.evidence, round, decisive, where=f" at {use.name}")
+        summary = _summarize(use.evidence, round, decisive, elsewhere, where=f" at {use.name}")
         sentences = [
             f"Round {round} is {decisive.kind} at {use.name}: {decisive.reason}.",
             f"At {use.main_name}, {main.reason}.",
         ]
     else:
         decisive = main
-        summary = _summarize(evidence, round, main)
+        summary = _summarize(evidence, round, main, elsewhere)
         sentences = [f"Round {round} is {main.kind}: {main.reason}."]
     if main.kind != "unchanged":
-        sentences += _describe_rewards(evidence, round)
+        sentences += describe_rewards(evidence, round)
         sentences += _list_cautions(evidence, round, decisive)
     sentences += [f"At {use.name}, {finding.reason}." for use, finding in problems]
-    if "other-prompts" in final and main.kind != "unchanged":
-        elsewhere = History.from_pair(config, final["other-prompts"])
-        summary += _summarize_other_prompts(elsewhere, round)
-        sentences.append(describe_other_prompts(elsewhere, round))
+    if ON_OTHER_PROMPTS in elsewhere and main.kind != "unchanged":
+        sentences.append(describe_other_prompts(elsewhere[ON_OTHER_PROMPTS], round))
     if shortcuts := _list_shortcuts(config, final):
         sentences.append(f"It was evaluated only with {' and '.join(shortcuts)}.")
     message = " ".join(sentences)
     return Verdict(kind=decisive.kind, round=round, summary=f"{summary}.", message=message, advice=decisive.advice)
 
 
-def _summarize(evidence: History, round: int, finding: Finding, where: str = "") -> str:
+def _summarize(
+    evidence: History, round: int, finding: Finding, elsewhere: Mapping[str, History], where: str = ""
+) -> str:
     """Return `Verdict.summary` without its period. `where` names the size or scale, unless it is the main one."""
-    config = evidence.config
-    risen, fallen = evidence.list_changed_rewards(round)
-    template = finding.recommendation or RECOMMENDATIONS[finding.kind]
-    model = "this model" if config.adapter.method == "full" else "this LoRA"
-    recommendation = template.format(model=model + where)
-    if finding.kind in ("unchanged", "collapsed", "broken"):  # the rewards say nothing about such samples
+    model = "this model" if evidence.config.adapter.method == "full" else "this LoRA"
+    recommendation = (finding.recommendation or RECOMMENDATIONS[finding.kind]).format(model=model + where)
+    if finding.kind == "unchanged":
         return recommendation
+    if finding.kind in ("collapsed", "broken"):  # the rewards say nothing about such samples
+        return f"{recommendation}: {finding.reason}"
 
-    unmoved = [name for name in config.trained_rewards if name not in risen + fallen]
-    if finding.kind == "healthy" and not risen and evidence.compare(evidence.objective, round).low > 0:
-        risen = ["the agreement with your pairs" if evidence.objective == HELD_OUT_PAIRS else "the combined reward"]
-    intended = [name for name in risen if name in config.penalties and name in config.trained_rewards]
-    changes = {
-        "fell as intended": intended,
-        "got better": [name for name in risen if name not in intended],
-        "got worse": fallen,
-        "did not clearly change": unmoved,
-    }
-    clauses = [f"{_join_names(names)} {change}" for change, names in changes.items() if names]
+    losses = list_losses(evidence, round)
+    clauses = list(losses)
+    if finding.recommendation not in WITHOUT_GAINS:
+        gains = list_gains(evidence, round, is_healthy=finding.kind == "healthy")
+        clauses = [*gains, *losses, *list_unmoved(evidence, round)]
+    for place, other in elsewhere.items():
+        if further := [loss for loss in list_losses(other, round) if loss not in losses]:
+            clauses.append(f"{place}, {' and '.join(further)}")
     return f"{recommendation}: {'; '.join(clauses)}" if clauses else recommendation
-
-
-def _join_names(names: Sequence[str]) -> str:
-    *others, last = names
-    return f"{', '.join(others)} and {last}" if others else last
 
 
 def _classify(evidence: History, round: int, history: History) -> Finding:
     """Judge a round by its evaluation at the training size and the first guidance scale."""
     if fault := find_fault(evidence, round):
-        advice = f"Do not use this LoRA. {_advise_on_fault(evidence, round, fault, history)}"
-        return Finding(fault.kind, fault.reason, advice)
+        return Finding(fault.kind, fault.reason, _advise_on_fault(evidence, round, fault, history))
     if not has_changed(evidence, round):
         change = compute_change(evidence.evaluations[round], evidence.base)
         reason = f"its samples differ from the base model's by only {change:.0%} of the difference between two seeds"
@@ -245,11 +248,11 @@ def _classify(evidence: History, round: int, history: History) -> Finding:
 
     finding = _classify_gain(evidence, round, history)
     risen, fallen = evidence.list_changed_rewards(round)
-    if fallen and risen and finding.kind != "healthy":
+    if finding.kind != "healthy":
+        if not (risen and fallen) or finding.recommendation == NEEDS_BLIND_TEST:
+            return finding
         advice = f"It has traded {', '.join(fallen)} for {', '.join(risen)}. {_advise_smaller_steps(history, round)}"
         return finding._replace(advice=advice)
-    if finding.kind != "healthy":
-        return finding
     remarks = []
     if fallen:
         remarks.append(f"Check in the report that the gain is worth the loss in {', '.join(fallen)}.")
@@ -262,34 +265,40 @@ def _classify_gain(evidence: History, round: int, history: History) -> Finding:
     """Judge the objective of a model that has changed and has no fault."""
     if evidence.objective is None:
         advice = "Compare the samples in the report, or add a reward to judge them."
-        return Finding("inconclusive", "no reward or held-out pair measures whether it is better", advice)
+        return Finding("inconclusive", "no reward or held-out pair measures whether it is better", advice, NO_OBJECTIVE)
     gain = evidence.compare(evidence.objective, round)
-    reason = _describe_gain(evidence, gain)
-    if gain.high < 0:
-        advice = f"Do not use this LoRA. {_advise_smaller_steps(history, round)}"
+    reason = describe_gain(evidence, gain)
+    if gain.high < 0 and -gain.low >= evidence.useful_gain:
+        advice = _advise_smaller_steps(history, round)
         return Finding("unimproved", f"{reason}, which is significantly worse", advice, WORSE_OVERALL)
+    if loss := find_large_loss(evidence, round):
+        advice = _advise_smaller_steps(history, round)
+        return Finding("unimproved", f"{reason}, and {loss.reason}", advice, WORSE_OVERALL)
     if unscored := describe_unscored(evidence.evaluations[round], evidence.base):
         advice = f"Check why the reward fails, and then run `raftdiff evaluate {evidence.config.folder}`."
-        return Finding("inconclusive", f"{reason}, but {unscored}", advice)
-    if (gain.low > 0 or gain.count < MIN_COUNT) and _needs_blind_votes(evidence):
+        return Finding("inconclusive", f"{reason}, but {unscored}", advice, TOO_FEW_SCORES)
+
+    if gain.count >= MIN_COUNT and evidence.rules_out_gain(round):
+        advice = _advise_on_no_gain(history)
+        if gain.low > 0:
+            return Finding("unimproved", f"{reason}, which is real, but too small to matter", advice, TOO_SMALL)
+        return Finding("unimproved", f"{reason}, which rules out a useful gain so far", advice)
+    if _needs_blind_votes(evidence):
         advice = "Vote blind on the LoRA and the base model in the Vote tab of `raftdiff app`."
-        return Finding("inconclusive", f"{reason}, but a reward that was fitted to random votes would rise too", advice)
+        reason += ", but a reward that was fitted to random votes would rise too"
+        return Finding("inconclusive", reason, advice, NEEDS_BLIND_TEST)
     if gain.count < MIN_COUNT:
         advice = f"Compare the samples in the report. {_advise_larger_evaluation(evidence, gain.count)}"
-        return Finding("inconclusive", f"{reason}, but a sample of {gain.count} is too small to tell", advice)
+        reason += f", but a sample of {gain.count} is too small to tell"
+        return Finding("inconclusive", reason, advice, TOO_FEW_SCORES)
     if gain.low > 0:
         return Finding("healthy", f"{reason}, a significant gain")
-    if loss := find_large_loss(evidence, round):
-        advice = f"Do not use this LoRA. {_advise_smaller_steps(history, round)}"
-        return Finding("unimproved", f"{reason}, and {loss.reason}", advice, WORSE_OVERALL)
     if gain.high >= evidence.useful_gain:
         advice = _advise_on_open_gain(evidence, history)
         return Finding("inconclusive", f"{reason}, which may be chance or a useful gain", advice)
-    risen, fallen = evidence.list_changed_rewards(round)
-    if not fallen and any(evidence.compute_effect_size(name, round) >= SMALL_EFFECT for name in risen):
-        advice = f"Check in the report whether the gain in {_join_names(risen)} is what you wanted."
-        return Finding("inconclusive", f"{reason}, so only single rewards have gained", advice)
-    return Finding("unimproved", f"{reason}, which rules out a useful gain so far", _advise_on_no_gain(history))
+    gained = join_names(evidence.list_useful_gains(round))
+    advice = f"Check in the report whether the gain in {gained} is what you wanted."
+    return Finding("inconclusive", f"{reason}, so only single rewards have gained", advice)
 
 
 def _apply_blind_test(finding: Finding, test: BlindTest, fault: Fault | None) -> Finding:
@@ -302,12 +311,6 @@ def _apply_blind_test(finding: Finding, test: BlindTest, fault: Fault | None) ->
     return Finding("healthy", f"{score}, although {fault.reason}" if fault else score, "", WON_BLIND_TEST)
 
 
-def _describe_gain(evidence: History, gain: Interval) -> str:
-    if evidence.objective == HELD_OUT_PAIRS:
-        return f"it prefers the chosen sample in {0.5 + gain.mean:.0%} of {gain.count} held-out pairs"
-    return f"its reward differs from the base model's by {gain.mean:+.3g}"
-
-
 def _needs_blind_votes(evidence: History) -> bool:
     """Return whether the objective includes a model of the run's votes, or a saved head that no judge checks."""
     config = evidence.config
@@ -317,38 +320,13 @@ def _needs_blind_votes(evidence: History) -> bool:
     return config.vote_reward in heads or not evidence.base.judges
 
 
-def _describe_rewards(evidence: History, round: int) -> list[str]:
-    risen, fallen = evidence.list_changed_rewards(round)
-    groups = {"Better": risen, "Worse": fallen}
-    return [f"{label}: {_format_changes(evidence, round, names)}." for label, names in groups.items() if names]
-
-
-def _format_changes(evidence: History, round: int, names: Sequence[str]) -> str:
-    return ", ".join(
-        f"{name} ({evidence.get_mean(name, 0):.3g} to {evidence.get_mean(name, round):.3g})" for name in names
-    )
-
-
 def _list_cautions(evidence: History, round: int, finding: Finding) -> list[str]:
-    evaluation = evidence.evaluations[round]
     cautions = []
-    if finding.kind == "healthy" and finding.recommendation != WON_BLIND_TEST and not evaluation.judges:
+    if finding.kind == "healthy" and finding.recommendation != WON_BLIND_TEST and not evidence.base.judges:
         cautions.append("There is no held-out reward to confirm the gain.")
-    if finding.kind != "broken":
-        cautions += [f"{clause[0].upper()}{clause[1:]}." for clause in _list_symptoms(evaluation, evidence.base)]
+    if finding.kind not in ("broken", "collapsed"):
+        cautions += [f"{clause[0].upper()}{clause[1:]}." for clause in list_symptoms(evidence, round)]
     return cautions
-
-
-def _list_symptoms(evaluation: Evaluation, base: Evaluation) -> list[str]:
-    """Describe each measure of health that is worth a look, as a clause for the user."""
-    symptoms = []
-    if truncation := describe_truncation(evaluation, base):
-        symptoms.append(truncation)
-    norm_ratio = compute_norm_ratio(evaluation, base)
-    if norm_ratio >= HIGH_NORM_RATIO:
-        advice = "check for oversharpened or oversaturated images"
-        symptoms.append(f"the prediction norm is {norm_ratio:.2f} times the base model's, so {advice}")
-    return symptoms
 
 
 # ----------------------------------------------------------------------------------------------- other sizes and scales
@@ -387,25 +365,24 @@ def _classify_use(use: Use, round: int) -> Finding | None:
     """Judge a round at another size or scale. A `healthy` finding is only a remark, and None means that all is well."""
     evidence = use.evidence
     retrain = f"To train for it, start a new run with {format_settings(use.settings)}."
-    rejection = f"Do not use this LoRA at {use.name}. {retrain}"
     if fault := find_fault(evidence, round):
-        return Finding(fault.kind, fault.reason, rejection)
+        return Finding(fault.kind, fault.reason, retrain)
 
     kind: Kind = "healthy"
     advice = ""
     clauses = []
     gain = evidence.compare(evidence.objective, round)
     if gain.high < 0:
-        kind, advice = "unimproved", rejection
-        clauses.append(f"{_describe_gain(evidence, gain)}, which is significantly worse")
+        kind, advice = "unimproved", retrain
+        clauses.append(f"{describe_gain(evidence, gain)}, which is significantly worse")
     elif gain.count and not gain.low > 0:
-        clauses.append(f"{_describe_gain(evidence, gain)}, which may be chance")
+        clauses.append(f"{describe_gain(evidence, gain)}, which may be chance")
         if use.needs_gain and gain.count >= MIN_COUNT:
             kind = "inconclusive" if gain.high >= evidence.useful_gain else "unimproved"
             advice = f"Compare the samples at {use.name} in the report. {retrain}"
     if fallen := evidence.list_changed_rewards(round)[1]:
-        clauses.append(f"it is worse in {_format_changes(evidence, round, fallen)}")
-    clauses += _list_symptoms(evidence.evaluations[round], evidence.base)
+        clauses.append(f"it is worse in {format_changes(evidence, round, fallen)}")
+    clauses += list_symptoms(evidence, round)
     recommendation = WORSE_OVERALL if gain.high < 0 else ""
     return Finding(kind, ", and ".join(clauses), advice, recommendation) if clauses else None
 
@@ -423,30 +400,6 @@ def _list_shortcuts(config: RunConfig, final: Mapping[FinalPart, PairedEvaluatio
     return shortcuts
 
 
-# ------------------------------------------------------------------------------------------------ other prompts
-
-
-def _summarize_other_prompts(evidence: History, round: int) -> str:
-    """Return the end of the summary. A loss here changes no verdict, because a LoRA may be for a special purpose."""
-    if fault := find_sample_fault(evidence, round):
-        return f"; on other kinds of prompts, its samples are {fault.kind}"
-    _, fallen = evidence.list_changed_rewards(round)
-    return f"; on other kinds of prompts, {_join_names(fallen)} got worse" if fallen else ""
-
-
-def describe_other_prompts(evidence: History, round: int) -> str:
-    """Describe the evaluation on `evaluation.other_prompts` in a sentence."""
-    clauses = []
-    if fault := find_sample_fault(evidence, round):
-        clauses.append(fault.reason)
-    if fallen := evidence.list_changed_rewards(round)[1]:
-        clauses.append(f"it is worse in {_format_changes(evidence, round, fallen)}")
-    if not clauses and evidence.rewards:
-        clauses.append(f"no loss in {_join_names(evidence.rewards)} is significant")
-    result = ", and ".join(clauses) or "no reward can judge it, so compare the pairs in the report"
-    return f"On {evidence.num_prompts} prompts of other kinds, {result}."
-
-
 # ------------------------------------------------------------------------------------------------ advice
 
 
@@ -455,7 +408,7 @@ def advise_on_trade(config: RunConfig, fault: Fault) -> str:
     if not fault.sacrificed:
         return ""
     setting = format_settings(suggest_accepting_losses(config, fault.sacrificed))
-    return f"To accept the loss in {_join_names(fault.sacrificed)}, start a new run with {setting}."
+    return f"To accept the loss in {join_names(fault.sacrificed)}, start a new run with {setting}."
 
 
 def _advise_on_fault(evidence: History, round: int, fault: Fault, history: History) -> str:
@@ -523,7 +476,7 @@ def _suggest_remedy(history: History, *, may_gain: bool) -> str:
     faulty_rounds = [round for round in history.rounds if find_fault(history, round)]
     for round in faulty_rounds:
         if _has_gained_by_length(history, round):
-            gain = _describe_gain(history, history.compare(history.objective, round))
+            gain = describe_gain(history, history.compare(history.objective, round))
             return f"In round {round}, {gain}, but most texts are truncated. {_advise_on_truncation(history)}"
 
     if faulty_rounds:

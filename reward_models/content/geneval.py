@@ -68,6 +68,7 @@ class GenEvalReward(SampleReward):
     """Fraction of the prompt's objects, counts, colors and positions that the image gets right (GenEval)."""
 
     name = "geneval"
+    meaning = "follows prompts"
     modality: Modality = "image"
     requirement = require("the column `include` or `exclude`", _lists_objects)
 

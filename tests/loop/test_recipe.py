@@ -302,7 +302,7 @@ def test_run_stops_after_three_harmful_rounds_and_exports_the_least_harmful(tmp_
     result = run_rounds(run)
     assert result.reports[-1].round == 3
     assert result.exported.round == 2
-    assert "Do not use this LoRA" in str(result).splitlines()[-1]
+    assert "Do not use this LoRA" in str(result).splitlines()[0]
     report = result.report_path.read_text()
     assert "Do not use this LoRA" in report
     assert "Load the adapter" not in report

@@ -66,6 +66,7 @@ class SimulatedRun:
         self.rng = np.random.default_rng(0)
         self.reports: list[RoundReport] = []
         self.base_outputs = _Outputs()
+        self.meanings: dict[str, str] = {}
 
     def draw_images(self, contrast: float = 1.0) -> list[torch.Tensor]:
         return list(torch.tensor(128 + contrast * self.rng.uniform(-100, 100, (self.size, 3, 4, 4))).to(torch.uint8))
@@ -112,6 +113,7 @@ class SimulatedRun:
             statistics=dict(statistics),
             judges=[name for name in scores if name not in self.weights],
             penalties=self.config.penalties,
+            meanings=self.meanings,
             base=self.reports[0].evaluations[0] if self.reports else None,
         )
         if right_pairs:

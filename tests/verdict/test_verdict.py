@@ -207,7 +207,41 @@ def test_high_prediction_norm_is_a_caution_and_then_an_alarm(norm, kind, is_name
 def test_only_significant_gain_is_healthy(gain, kind):
     verdict = SimulatedRun().add(clip=0).add(clip=gain).verdict
     assert verdict.kind == kind
-    assert ("Do not use" in verdict.advice) == (gain < 0)
+    assert verdict.summary.startswith("Do not use") == (gain < 0)
+
+
+@pytest.mark.parametrize(
+    ("gain", "kind", "end"),
+    [
+        (0.02, "unimproved", "is real, but too small to matter."),
+        (-0.02, "unimproved", "no useful gain overall: clip did not clearly change."),
+        (0.2, "healthy", "clip got better."),
+    ],
+)
+def test_significant_change_can_be_too_small_to_matter(gain, kind, end):
+    run = SimulatedRun()
+    score_N = run.draw_scores(0)
+    verdict = run.add(clip=score_N).add(clip=score_N + run.draw_scores(gain, 0.05)).verdict
+    assert verdict.kind == kind
+    assert verdict.summary.endswith(end)
+
+
+def test_small_lead_on_many_pairs_is_too_small_to_matter():
+    verdict = SimulatedRun({}).add(right_pairs=(0, 2000)).add(right_pairs=(1070, 2000)).verdict
+    assert "too small to matter" in verdict.summary
+
+
+def test_tiny_loss_in_another_reward_is_no_trade_off():
+    run = SimulatedRun()
+    light_N = run.draw_scores(138, 20)
+    verdict = run.add(clip=0, light=light_N).add(clip=2, light=light_N - 0.2).verdict
+    assert verdict.summary == "Use this LoRA: clip got better."
+
+
+def test_small_combined_gain_is_useful_if_that_of_one_reward_is():
+    run = SimulatedRun({"clip": 3.0, "rating": 1.0})
+    clip_N, rating_N = run.draw_scores(0), run.draw_scores(0)
+    assert run.add(clip=clip_N, rating=rating_N).add(clip=clip_N, rating=rating_N + 0.4).verdict.kind == "healthy"
 
 
 @pytest.mark.parametrize(("noise", "is_too_early"), [(1.0, True), (0.05, False)])
@@ -537,7 +571,7 @@ def test_verdict_reads_the_full_size(outcome, kind):
     assert (verdict.kind, verdict.round) == (kind, 1)
     assert (f"{kind} at 1024x768 pixels" in verdict.message) == (kind != "healthy")
     assert ("`model.height: 768` and `model.width: 1024`" in verdict.advice) == (kind != "healthy")
-    assert ("Do not use" in verdict.advice) == (kind not in ("healthy", "inconclusive"))
+    assert verdict.summary.startswith("Do not use") == (kind not in ("healthy", "inconclusive"))
 
 
 def test_gain_that_vanishes_at_the_full_size_is_unimproved():
@@ -664,3 +698,61 @@ def test_summary_has_a_recommendation_and_the_changes(taste, clip, start, change
 def test_summary_reports_a_lower_penalty_as_intended():
     run = SimulatedRun({"brightness": -1.0}).add(brightness=0).add(brightness=-2)
     assert compute_run_verdict(run.config, run.reports).summary == "Use this LoRA: brightness fell as intended."
+
+
+@pytest.mark.parametrize("seeds", [1, 2])
+@pytest.mark.parametrize(("contrast", "is_named"), [(0.54, True), (0.64, True), (0.92, False)])
+def test_summary_says_that_images_vary_less(seeds, contrast, is_named):
+    run = SimulatedRun(seeds=seeds).add(clip=0)
+    verdict = run.add(run.draw_images(contrast), clip=2).verdict
+    assert verdict.summary == f"Use this LoRA: clip got better{'; images vary less' if is_named else ''}."
+
+
+def test_summary_says_that_texts_vary_less():
+    run = SimulatedRun()
+    run.add([f"text {index} of {index}" for index in range(run.size)], clip=0)
+    verdict = run.add([f"text {index // 2} of {index // 2}" for index in range(run.size)], clip=2).verdict
+    assert verdict.summary == "Use this LoRA: clip got better; texts vary less."
+
+
+@pytest.mark.parametrize(
+    ("part", "place"), [("full-size", "at 1024x768 pixels"), ("other-prompts", "on other kinds of prompts")]
+)
+def test_summary_says_where_images_vary_less(part, place):
+    other = SimulatedRun().add(clip=0)
+    other.add(other.draw_images(0.6), clip=2)
+    run = SimulatedRun(full_size={"height": 768, "width": 1024}).add(clip=0).add(clip=2)
+    assert run.finish(part, other).verdict.summary == f"Use this LoRA: clip got better; {place}, images vary less."
+
+
+@pytest.mark.parametrize(
+    ("oracle", "changes"),
+    [
+        (0, "taste got better; it follows prompts worse (clip)."),
+        (2, "taste and oracle got better; clip got worse."),
+    ],
+)
+def test_summary_has_the_plain_meaning_of_rewards_that_agree(oracle, changes):
+    run = SimulatedRun({"taste": 1.0, "clip": 1.0})
+    run.meanings = dict.fromkeys(["clip", "oracle"], "follows prompts")
+    run.add(taste=0, clip=0, oracle=0).add(taste=3, clip=-0.8, oracle=oracle)
+    assert run.verdict.summary.partition(": ")[2] == changes
+
+
+def test_message_has_enough_digits_to_show_a_change():
+    run = SimulatedRun({"light": 1.0}).add(light=SimulatedRun().draw_scores(138.1, 0.1))
+    assert "light (138.1 to 138.4)" in run.add(light=run.draw_scores(138.4, 0.1)).verdict.message
+
+
+@pytest.mark.parametrize(("name", "prompts"), [("preference", 24), ("clip", 4)])
+def test_summary_claims_no_gain_that_it_cannot_judge(name, prompts):
+    verdict = SimulatedRun({name: 1.0}, prompts=prompts).add(**{name: 0}).add(**{name: 5}).verdict
+    assert verdict.kind == "inconclusive"
+    assert "got better" not in verdict.summary
+    assert ("blind test" in verdict.summary) == (name == "preference")
+
+
+def test_summary_of_a_lost_blind_test_claims_no_gain():
+    run = SimulatedRun({"preference": 1.0}).add(preference=0).add(preference=3)
+    verdict = compute_run_verdict(run.config, run.reports, BlindTest(round=1, wins=0, losses=18, outcome="worse"))
+    assert "got better" not in verdict.summary

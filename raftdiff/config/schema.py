@@ -595,8 +595,8 @@ class EvaluationConfig(BaseConfig):
     and the verdict reads all."""
     full_size: Annotated[FullSize | None, IMAGE_ONLY] = None
     """The size at which the LoRA will be used, if it is trained on smaller images, as in `{height: 1024, width: 1024}`.
-    At the end of the run, it is also compared with the base model at this size, on one seed for each prompt. The
-    verdict is `healthy` only if it gains there too."""
+    At the end of the run, it is also compared with the base model at this size, on one seed for each prompt, and on
+    more while it may be worse there. The verdict is `healthy` only if it holds up there too."""
     min_diversity: UnitInterval | None = None
     """Fraction of the base model's diversity below which a round has collapsed, across prompts or among the images of
     one. It is 0 for `sft` on example images, because a model that has learned one subject rightly draws less varied

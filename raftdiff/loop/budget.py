@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import RoundReport
-from raftdiff.verdict.sequential import list_other_looks
+from raftdiff.verdict.sequential import list_full_size_looks, list_other_looks
 
 NUM_NOISE_DRAWS = 8  # of noise and timesteps for each held-out image, the same for every model
 SAMPLES_PER_BLOCK = 256  # see `count_block_rounds`
@@ -71,6 +71,11 @@ def get_stop_reason(config: RunConfig, reports: Sequence[RoundReport], spent: in
 def count_other_samples(config: RunConfig, num_prompts: int, look: int = 0) -> int:
     """Count the samples that both models generate for `evaluation.other_prompts`, up to the look with this index."""
     return 2 * num_prompts * list_other_looks(config, num_prompts)[look]
+
+
+def count_full_size_samples(config: RunConfig, num_prompts: int, look: int = 0) -> int:
+    """Count the same for `evaluation.full_size`. 0 if it is not set."""
+    return 2 * num_prompts * list_full_size_looks(config, num_prompts)[look] if config.evaluation.full_size else 0
 
 
 def count_look_samples(config: RunConfig, num_prompts: int, num_seeds: int) -> int:

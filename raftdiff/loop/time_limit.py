@@ -15,7 +15,7 @@ from raftdiff.runtime.distributed import broadcast
 from raftdiff.verdict.evaluation import count_samples
 from raftdiff.verdict.sequential import needs_fresh_seeds
 
-from .budget import count_full_size_ratio, count_look_samples, count_other_samples
+from .budget import count_full_size_ratio, count_full_size_samples, count_look_samples, count_other_samples
 from .early_stopping import Decision
 from .folder.checkpointing import save_checkpoint
 from .generation import find_stored_ids, make_round_jobs
@@ -34,8 +34,7 @@ def get_seconds_left(run: Run, reports: Sequence[RoundReport]) -> float:
     num_candidates = 1 + sum(bool(report.evaluations) for report in reports[1:])
     if needs_fresh_seeds(config, num_prompts, num_candidates):
         num_samples += count_look_samples(config, num_prompts, config.evaluation.seeds_per_prompt)
-    if config.evaluation.full_size:
-        num_samples += 2 * num_prompts * count_full_size_ratio(config)
+    num_samples += count_full_size_samples(config, num_prompts) * count_full_size_ratio(config)
     num_samples += count_other_samples(config, len(run.other_prompts))
     return get_seconds_left_after(run, reports, num_samples)
 

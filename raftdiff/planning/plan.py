@@ -23,6 +23,7 @@ from raftdiff.core.types import Completion, Group, Phase, Prompt, RoundReport, S
 from raftdiff.functional.selection import compute_mix_counts
 from raftdiff.loop.budget import (
     count_full_size_ratio,
+    count_full_size_samples,
     count_look_samples,
     count_other_samples,
     count_rounds_per_checkpoint,
@@ -143,7 +144,9 @@ class Plan:
         if final_images:
             rounds[-1].work["final"] = self._count_final_evaluation(final_images)
         if self.config.evaluation.full_size:
-            rounds[-1].work["full size"] = self._count_final_evaluation(2 * self.held_out)
+            rounds[-1].work["full size"] = self._count_final_evaluation(
+                count_full_size_samples(self.config, self.held_out)
+            )
         return rounds
 
     @property

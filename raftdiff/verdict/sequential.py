@@ -10,7 +10,7 @@ import math
 
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import FinalPart, PairedEvaluation
-from raftdiff.functional.intervals import MIN_COUNT
+from raftdiff.functional.intervals import CONFIDENCE_LEVEL, MIN_COUNT
 
 from .faults import find_sample_fault
 from .history import History
@@ -18,6 +18,7 @@ from .history import History
 EARLY_LEVEL = 0.998  # of the interval that ends the test before its last look
 MAX_SEED_FACTOR = 3.5  # 7 seeds of 48 prompts find a useful gain in 4 of 5 runs (docs/results.md#error-rates)
 OTHER_PROMPT_SEEDS = 2  # at the first look, at most
+FULL_SIZE_SEED_FACTOR = 2  # its images cost the most
 MIN_OTHER_PROMPTS = 12  # for further looks. Fewer would not show a small loss with any number of seeds
 
 
@@ -44,6 +45,16 @@ def list_other_looks(config: RunConfig, num_prompts: int) -> list[int]:
     return _double_until(num_seeds, math.ceil(min(max_seeds or math.inf, MAX_SEED_FACTOR * num_seeds)))
 
 
+def list_full_size_looks(config: RunConfig, num_prompts: int) -> list[int]:
+    """Return the same for `evaluation.full_size`. There is at least one look."""
+    num_seeds = config.evaluation.seeds_per_prompt
+    first_seeds = num_seeds if num_prompts == 1 else 1
+    looks = list_looks(config, num_prompts)
+    if not looks:
+        return [first_seeds]
+    return _double_until(first_seeds, max(first_seeds, min(looks[-1], FULL_SIZE_SEED_FACTOR * num_seeds)))
+
+
 def _double_until(num_seeds: int, max_seeds: int) -> list[int]:
     looks = []
     while num_seeds < max_seeds:
@@ -61,19 +72,47 @@ def needs_fresh_seeds(config: RunConfig, num_prompts: int, num_candidates: int) 
     return bool(list_looks(config, num_prompts)) and (num_candidates > 1 or is_partial)
 
 
-def choose_next_look(config: RunConfig, part: FinalPart, latest: PairedEvaluation) -> int | None:
-    """Return the seeds for each prompt at the look after `latest`, or None if this part has ended."""
+def choose_next_look(
+    config: RunConfig, part: FinalPart, latest: PairedEvaluation, held_out: PairedEvaluation | None = None
+) -> int | None:
+    """Return the seeds for each prompt at the look after `latest`, or None if this part has ended.
+
+    Args:
+        config: the settings of the run.
+        part: the part of the final evaluation.
+        latest: its latest look.
+        held_out: the last look at the part `held-out`. Without a gain there, the full size has none to confirm.
+    """
     evidence = History.from_pair(config, latest)
-    if part == "full-size" or find_sample_fault(evidence, latest.round):
+    round = latest.round
+    if find_sample_fault(evidence, round):
         return None
     if part == "held-out":
         looks = list_looks(config, evidence.num_prompts)
-        is_open = bool(looks) and _is_gain_open(evidence, latest.round)
+        is_open = bool(looks) and _is_gain_open(evidence, round)
+    elif part == "full-size":
+        looks = list_full_size_looks(config, evidence.num_prompts)
+        has_gain = held_out is None or _has_gain(History.from_pair(config, held_out), round)
+        is_open = len(looks) > 1 and has_gain and not evidence.rules_out_gain(round) and not keeps_gain(evidence, round)
     else:
         looks = list_other_looks(config, evidence.num_prompts)
-        is_open = any(_is_loss_open(evidence, latest.round, name) for name in evidence.rewards)
+        is_open = any(_is_loss_open(evidence, round, name) for name in evidence.rewards)
     later_looks = [num_seeds for num_seeds in looks if num_seeds > latest.seeds_per_prompt]
     return later_looks[0] if is_open and later_looks else None
+
+
+def keeps_gain(evidence: History, round: int) -> bool:
+    """Return whether a model that gains at the training size passes at the full size.
+
+    It is a test of non-inferiority, because a second proof of the gain would take as many seeds as the first. The
+    interval must reach a useful gain, and exclude a loss of half that size.
+    """
+    gain = evidence.compare(evidence.objective, round)
+    return gain.low > -evidence.useful_gain / 2 and not evidence.rules_out_gain(round)
+
+
+def _has_gain(evidence: History, round: int) -> bool:
+    return evidence.compare_at_level("reward", round, level=CONFIDENCE_LEVEL).low > 0
 
 
 def _is_gain_open(evidence: History, round: int) -> bool:

@@ -27,6 +27,7 @@ from .evaluation import HELD_OUT_PAIRS
 from .faults import Fault, choose_export_round, find_fault, find_large_loss, has_changed
 from .health import compute_change, compute_diversity_ratio, describe_truncation, describe_unscored, list_defects
 from .history import History
+from .sequential import keeps_gain
 from .wording import (
     describe_gain,
     describe_other_prompts,
@@ -368,23 +369,23 @@ def _classify_use(use: Use, round: int) -> Finding | None:
     if fault := find_fault(evidence, round):
         return Finding(fault.kind, fault.reason, retrain)
 
-    kind: Kind = "healthy"
-    advice = ""
+    finding = Finding("healthy", "")
     clauses = []
     gain = evidence.compare(evidence.objective, round)
-    if gain.high < 0:
-        kind, advice = "unimproved", retrain
+    if gain.high < 0 and -gain.low >= evidence.useful_gain:
+        finding = Finding("unimproved", "", retrain, WORSE_OVERALL)
         clauses.append(f"{describe_gain(evidence, gain)}, which is significantly worse")
-    elif gain.count and not gain.low > 0:
+    elif use.needs_gain and gain.count >= MIN_COUNT and evidence.rules_out_gain(round):
+        finding = Finding("unimproved", "", retrain)
+        clauses.append(f"{describe_gain(evidence, gain)}, which rules out a useful gain")
+    elif gain.count and not gain.excludes_zero:
+        if use.needs_gain and gain.count >= MIN_COUNT and not keeps_gain(evidence, round):
+            finding = Finding("inconclusive", "", f"Compare the samples at {use.name} in the report. {retrain}")
         clauses.append(f"{describe_gain(evidence, gain)}, which may be chance")
-        if use.needs_gain and gain.count >= MIN_COUNT:
-            kind = "inconclusive" if gain.high >= evidence.useful_gain else "unimproved"
-            advice = f"Compare the samples at {use.name} in the report. {retrain}"
     if fallen := evidence.list_changed_rewards(round)[1]:
         clauses.append(f"it is worse in {format_changes(evidence, round, fallen)}")
     clauses += list_symptoms(evidence, round)
-    recommendation = WORSE_OVERALL if gain.high < 0 else ""
-    return Finding(kind, ", and ".join(clauses), advice, recommendation) if clauses else None
+    return finding._replace(reason=", and ".join(clauses)) if clauses else None
 
 
 def _list_shortcuts(config: RunConfig, final: Mapping[FinalPart, PairedEvaluation]) -> list[str]:

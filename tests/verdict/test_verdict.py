@@ -574,6 +574,25 @@ def test_verdict_reads_the_full_size(outcome, kind):
     assert verdict.summary.startswith("Do not use") == (kind not in ("healthy", "inconclusive"))
 
 
+@pytest.mark.parametrize(
+    ("gain", "kind", "seeds"),
+    [(0.5, "healthy", None), (0.25, "healthy", None), (0.1, "inconclusive", 2), (-0.2, "unimproved", None)],
+)
+def test_full_size_takes_more_seeds_only_while_it_may_be_worse(gain, kind, seeds):
+    other = SimulatedRun(prompts=48, seeds=1)
+    score_N = other.draw_scores(0)
+    other.add(clip=score_N).add(clip=score_N + other.draw_scores(gain))  # an interval of +-0.29
+    assert judge_at_full_size(other).kind == kind
+    assert choose_next_look(SimulatedRun().config, "full-size", other.pair) == seeds
+
+
+@pytest.mark.parametrize(("held_out_gain", "seeds"), [(0, None), (2, 2)])
+def test_full_size_takes_no_more_seeds_without_a_gain_to_confirm(held_out_gain, seeds):
+    run = SimulatedRun().add(clip=0).add(clip=held_out_gain)
+    other = SimulatedRun(seeds=1).add(clip=0).add(clip=0.1)
+    assert choose_next_look(run.config, "full-size", other.pair, run.pair) == seeds
+
+
 def test_gain_that_vanishes_at_the_full_size_is_unimproved():
     other = SimulatedRun(seeds=1)
     score_N = other.draw_scores(0)

@@ -31,7 +31,7 @@ from raftdiff.runtime.interrupts import handle_stop_signals
 from raftdiff.storage.metrics import write_final_evaluation
 from raftdiff.storage.samples import SampleStore
 from raftdiff.verdict.evaluation import count_samples
-from raftdiff.verdict.sequential import choose_next_look, list_other_looks, needs_fresh_seeds
+from raftdiff.verdict.sequential import choose_next_look, list_full_size_looks, list_other_looks, needs_fresh_seeds
 from raftdiff.verdict.verdict import collect_evidence, correct_for_choice
 
 from .interim import add_side_metrics, evaluate_interim, evaluate_last_round, evaluate_with_run
@@ -55,6 +55,8 @@ def complete_last_report(session: Session, reports: list[RoundReport]) -> None:
         latest = reports[-1].final.get(part, chosen)
         samples_per_seed = sum(map(count_samples, (*latest.base, *latest.aligned))) / latest.seeds_per_prompt
         num_stored_seeds = latest.seeds_per_prompt if part in reports[-1].final else 0
+        if part == "full-size":
+            samples_per_seed *= count_full_size_ratio(run.config)
         return time_limit.get_seconds_left_after(run, reports, samples_per_seed * (num_seeds - num_stored_seeds)) >= 0
 
     session.release_learner()  # larger images need its memory
@@ -109,7 +111,7 @@ def _take_remaining_looks(
     first_seeds: dict[FinalPart, int] = {
         "held-out": run.config.evaluation.seeds_per_prompt,
         "other-prompts": list_other_looks(run.config, len(run.other_prompts))[0],
-        "full-size": 1,
+        "full-size": list_full_size_looks(run.config, len(run.held_out))[0],
     }
     latest = dict(taken)
     for part, num_seeds in first_seeds.items():
@@ -118,7 +120,7 @@ def _take_remaining_looks(
             yield part, pair
 
     for part, pair in latest.items():
-        while next_seeds := choose_next_look(run.config, part, pair):
+        while next_seeds := choose_next_look(run.config, part, pair, latest["held-out"]):
             if not has_time_for(part, next_seeds):
                 command = run.config.format_command("evaluate", run.config.folder)
                 hint = "raftdiff.evaluate_lora" if run.has_user_objects else command
@@ -128,7 +130,7 @@ def _take_remaining_looks(
             larger = parts.evaluate(part, next_seeds)
             if larger is None or pair.aligned[0].per_sample.keys() - larger.aligned[0].per_sample.keys():
                 break  # a reward has failed since the last look, whose findings must not be lost
-            pair = larger
+            latest[part] = pair = larger
             yield part, pair
 
 

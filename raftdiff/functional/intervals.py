@@ -126,6 +126,31 @@ def bonferroni_level(num_intervals: int) -> float:
     return 1 - (1 - CONFIDENCE_LEVEL) / max(1, num_intervals)
 
 
+def estimate_choice_bias(gain_P: np.ndarray, lead_P: np.ndarray, num_candidates: int) -> float:
+    """Estimate by how much choosing the best of equal candidates raises a later gain on the same prompts.
+
+    Fresh seeds remove the winner's luck with seeds, but not its luck with prompts. The expected lead of the winner is
+    the maximum of normal values (Blom, 1958), and the regression of the gains on the leads says how much of it remains.
+
+    Args:
+        gain_P: the winner's gain on each prompt, on fresh seeds. NaN marks a missing one.
+        lead_P: its lead over the mean of the other candidates when it was chosen. NaN for a prompt that had no say.
+        num_candidates: the number of candidates, at least 2.
+
+    Returns:
+        The bias of the mean of `gain_P`, in its unit. It is negative for a metric that falls as the lead rises.
+    """
+    has_gain_P = ~np.isnan(gain_P)
+    is_shared_P = has_gain_P & ~np.isnan(lead_P)
+    num_shared = int(is_shared_P.sum())
+    if num_shared < MIN_COUNT or np.ptp(lead_P[is_shared_P]) == 0:
+        return 0.0
+    (_, covariance), (_, lead_variance) = np.cov(gain_P[is_shared_P], lead_P[is_shared_P])
+    expected_max = scipy.special.ndtri((num_candidates - 0.375) / (num_candidates + 0.25))
+    expected_lead = expected_max * math.sqrt(lead_variance / num_shared * num_candidates / (num_candidates - 1))
+    return float(covariance / lead_variance * expected_lead * num_shared / has_gain_P.sum())
+
+
 def _average_by_prompt(value_RN: np.ndarray, clusters: Sequence[str]) -> np.ndarray:
     """Return the mean of each prompt, [R, P], NaN if it has no value. A single prompt's values are not averaged."""
     prompts, prompt_index_N = np.unique(np.asarray(clusters), return_inverse=True)

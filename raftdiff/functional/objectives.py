@@ -319,7 +319,7 @@ def compute_evaluation_scores(
     scores = dict(values)
     inapplicable = inapplicable or {}
     objectives = {}
-    for name, value_N in values.items():
+    for name in values:
         weight = weights.get(name, 0.0)
         base_values = base.per_sample.get(name, ()) if base else ()
         if name in inapplicable:

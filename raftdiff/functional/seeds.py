@@ -5,11 +5,14 @@ from __future__ import annotations
 import hashlib
 import itertools
 from collections.abc import Iterator, Sequence
+from typing import TypeVar
 
 import numpy as np
 
 from raftdiff.config.schema import ImageSize
 from raftdiff.core.types import Prompt
+
+_PromptT = TypeVar("_PromptT", Prompt, int)  # a prompt or its index
 
 # After a prompt's samples have tied, which they are then likely to do again (benchmarks/log.md, "Ties").
 NUM_SKIPPED_TURNS = 3
@@ -70,7 +73,7 @@ def iter_round_prompts(
         turns_to_skip |= dict.fromkeys(tied, NUM_SKIPPED_TURNS)
 
 
-def take_evenly(prompts: Sequence[Prompt], count: int | None) -> list[Prompt]:
+def take_evenly(prompts: Sequence[_PromptT], count: int | None) -> list[_PromptT]:
     """Return at most `count` evenly spaced prompts, or all for None. The first ones of a file often share a topic."""
     count = min(count or len(prompts), len(prompts))
     return [prompts[index * len(prompts) // count] for index in range(count)]

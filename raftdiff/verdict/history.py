@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Literal
 
@@ -53,6 +53,8 @@ class History:
     seeds_per_prompt: int
     num_candidates: int = 1
     """The number of rounds that were evaluated on these samples, if `evaluations` has only the best of them."""
+    choice_bias: Mapping[str, float] = field(default_factory=dict)
+    """See `PairedEvaluation.choice_bias`."""
     reports: Sequence[RoundReport] = ()
     """The reports that they come from, which also say how the rounds were trained."""
 
@@ -71,6 +73,7 @@ class History:
             evaluations={0: pair.base[scale_index], pair.round: pair.aligned[scale_index]},
             seeds_per_prompt=pair.seeds_per_prompt,
             num_candidates=pair.num_candidates,
+            choice_bias={} if scale_index else pair.choice_bias,
         )
 
     def until(self, round: int) -> History:
@@ -154,7 +157,9 @@ class History:
                 for each prompt.
         """
         level = bonferroni_level(max(len(self.rounds), self.num_candidates) * num_metrics)
-        return self.compare_at_level(name, round, reference, level=level)
+        gain = self.compare_at_level(name, round, reference, level=level)
+        bias = self.choice_bias.get(name or "", 0.0)
+        return replace(gain, low=gain.low - max(bias, 0.0), high=gain.high - min(bias, 0.0))
 
     def orient(self, name: str, gain: Interval) -> Interval:
         """Negate the gain in a penalty, so that higher is better for every reward."""
@@ -178,6 +183,11 @@ class History:
         if name and name in after.metrics and name in before.metrics:
             return difference_interval(after.metrics[name], before.metrics[name], level=level)
         return Interval(mean=math.nan, low=math.nan, high=math.nan, count=0)
+
+    def compute_prompt_gains(self, name: str, round: int) -> np.ndarray:
+        """Return the mean gain over the base model for each prompt, [P], NaN if it has none."""
+        gain_N = np.subtract(self.evaluations[round].per_sample[name], self.base.per_sample[name])
+        return np.ma.masked_invalid(gain_N.reshape(-1, self.seeds_per_prompt)).mean(axis=1).filled(math.nan)
 
     def _label_prompts(self, num_samples: int) -> list[str]:
         """Return a prompt label for each sample of an evaluation, which is ordered by prompt, then seed."""

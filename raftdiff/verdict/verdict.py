@@ -23,6 +23,7 @@ from .advice import (
     suggest_smaller_steps,
     suggest_training_size,
 )
+from .choice import correct_for_choice
 from .evaluation import HELD_OUT_PAIRS
 from .faults import Fault, choose_export_round, find_fault, find_large_loss, has_changed
 from .health import compute_change, compute_diversity_ratio, describe_truncation, describe_unscored, list_defects
@@ -147,22 +148,8 @@ def collect_evidence(config: RunConfig, reports: Sequence[RoundReport]) -> dict[
         num_candidates=max(1, len(history.rounds)),
     )
     final = {part: pair for part, pair in reports[-1].final.items() if pair.round == round}
-    return {"held-out": correct_for_choice(config, interim), **final}
-
-
-def correct_for_choice(config: RunConfig, pair: PairedEvaluation) -> PairedEvaluation:
-    """Widen the intervals of the gains, if the samples have chosen their round among several (Bonferroni)."""
-    if pair.num_candidates == 1:
-        return pair
-    evaluations = []
-    for index, evaluation in enumerate(pair.aligned):
-        evidence = History.from_pair(config, pair, index)
-        gains = {}
-        for name, gain in evaluation.gains.items():
-            widened = evidence.compare(name, pair.round)
-            gains[name] = replace(gain, low=widened.low, high=widened.high)
-        evaluations.append(replace(evaluation, gains=gains))
-    return replace(pair, aligned=tuple(evaluations))
+    held_out = correct_for_choice(history, final.pop("held-out", interim))
+    return {"held-out": held_out, **final}
 
 
 # ------------------------------------------------------------------------------------------------ the four questions

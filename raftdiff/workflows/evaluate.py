@@ -29,6 +29,7 @@ from raftdiff.storage.blind_votes import read_blind_test
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.files import verify_manifest
 from raftdiff.storage.metrics import is_finished, read_finished_reports
+from raftdiff.verdict.choice import correct_for_choice
 from raftdiff.verdict.history import History
 from raftdiff.verdict.verdict import Verdict, judge_model
 
@@ -143,7 +144,9 @@ def evaluate_lora(
             )
             _load_adapter(saved, loaded_run, round, strength)
             final = repeat_final_evaluation(loaded_run, round, num_candidates)
-    if prompts is not None:
+    if prompts is None:
+        final["held-out"] = correct_for_choice(history, final["held-out"])
+    else:
         with suppress(DataError):  # the run's training prompts may not be on this machine
             training_prompts, _ = build_prompts(saved.config)
             loaded_run = replace(loaded_run, prompts=training_prompts)

@@ -11,6 +11,7 @@ import scipy
 from raftdiff.core.types import Interval
 from raftdiff.functional.intervals import (
     difference_interval,
+    estimate_choice_bias,
     gain_interval,
     paired_interval,
     seeds_interval,
@@ -165,3 +166,18 @@ def test_method_comparison_detects_consistent_difference():
     found = seeds_interval(value_SN, prompts)
     assert found.low > 0 and found.mean == pytest.approx(value_SN.mean()) and found.count == 48
     assert seeds_interval(value_SN[:1], prompts) == paired_interval(value_SN[0], prompts)
+
+
+@pytest.mark.parametrize(("num_candidates", "num_shared"), [(2, 48), (4, 24), (12, 48)])
+def test_choice_bias_matches_the_simulated_one(num_candidates, num_shared):
+    rng = np.random.default_rng(0)
+    effect_SRP = rng.normal(size=(1000, num_candidates, 48))
+    interim_SRP = effect_SRP + rng.normal(size=effect_SRP.shape)
+    interim_SRP[:, :, num_shared:] = np.nan
+    gains, estimates = [], []
+    for effect_RP, interim_RP in zip(effect_SRP, interim_SRP, strict=True):
+        winner = interim_RP[:, :num_shared].mean(1).argmax()
+        lead_P = interim_RP[winner] - np.delete(interim_RP, winner, axis=0).mean(0)
+        gains.append(effect_RP[winner].mean())
+        estimates.append(estimate_choice_bias(effect_RP[winner], lead_P, num_candidates))
+    assert np.mean(estimates) == pytest.approx(np.mean(gains), abs=0.012)  # about 0.06, 0.07 and 0.17

@@ -32,7 +32,7 @@ from raftdiff.storage.metrics import write_final_evaluation
 from raftdiff.storage.samples import SampleStore
 from raftdiff.verdict.evaluation import count_samples
 from raftdiff.verdict.sequential import choose_next_look, list_full_size_looks, list_other_looks, needs_fresh_seeds
-from raftdiff.verdict.verdict import collect_evidence, correct_for_choice
+from raftdiff.verdict.verdict import collect_evidence
 
 from .interim import add_side_metrics, evaluate_interim, evaluate_last_round, evaluate_with_run
 from .references import set_baselines
@@ -47,7 +47,8 @@ def complete_last_report(session: Session, reports: list[RoundReport]) -> None:
     run = session.run
     final = collect_evidence(run.config, reports)
     chosen = final["held-out"]
-    is_interim = chosen is not reports[-1].final.get("held-out")
+    stored = reports[-1].final.get("held-out")
+    is_interim = stored is None or stored.round != chosen.round
     if is_interim and needs_fresh_seeds(run.config, len(run.held_out), chosen.num_candidates):
         del final["held-out"]
 
@@ -98,7 +99,7 @@ def repeat_final_evaluation(run: Run, round: int, num_candidates: int) -> dict[F
         with run.policy.reference():
             base = add_side_metrics(run, context, folder, 0, held_out.base)
         aligned = add_side_metrics(run, context, folder, round, held_out.aligned)
-        return {**final, "held-out": correct_for_choice(config, replace(held_out, base=base, aligned=aligned))}
+        return {**final, "held-out": replace(held_out, base=base, aligned=aligned)}
 
 
 def _take_remaining_looks(

@@ -5,6 +5,7 @@ Pairs from a single model provide on-policy preference data. Pairs from two mode
 
 from __future__ import annotations
 
+import math
 import secrets
 from collections import deque
 from collections.abc import Sequence
@@ -20,7 +21,7 @@ from raftdiff.core.types import Prompt
 from raftdiff.functional.intervals import MIN_COUNT
 from raftdiff.functional.preferences import choose_held_out_prompts
 
-from .blind_votes import Tally, tally_votes
+from .blind_votes import MAX_MISSING_VOTES, Tally, estimate_missing_votes, tally_votes
 from .leaderboard import compute_information_gain
 from .votes import MAX_OPEN_PAIRS, Pair, PairSide, Vote, VoteStore
 
@@ -65,8 +66,11 @@ class Arena:
         if len(prompts) > 1:
             held_out_ids = choose_held_out_prompts([prompt.id for prompt in prompts], HELD_OUT_FRACTION)
             self.held_out_prompts = [prompt.text for prompt in prompts if prompt.id in held_out_ids] or self.prompts
-        self.comparison_prompts = self.held_out_prompts if len(self.held_out_prompts) >= MIN_COUNT else self.prompts
-        """The prompts on which two models are compared: the held-out ones, or all if those are too few to tell."""
+        # The test is over prompts, so each of its first votes gets another. Ids are hashes, and mix the topics.
+        others = [prompt.text for prompt in sorted(prompts, key=lambda prompt: prompt.id)]
+        num_compared = max(len(self.held_out_prompts), NUM_BLIND_VOTES)
+        self.comparison_prompts = list(dict.fromkeys([*self.held_out_prompts, *others]))[:num_compared]
+        """The prompts on which two models are compared: the held-out ones, and others if those are too few to tell."""
         self.issued_tokens: deque[str] = deque(maxlen=MAX_OPEN_PAIRS)
         self._prefetched: deque[Pair] = deque()
         self._rng = secrets.SystemRandom()
@@ -81,6 +85,14 @@ class Arena:
         tally = self.compare_with_predecessor()
         min_prompts = min(MIN_COUNT, len(self.comparison_prompts))
         return tally.votes < NUM_BLIND_VOTES or tally.prompts < min_prompts
+
+    def count_missing_votes(self) -> int | None:
+        """Estimate the votes that an open blind test lacks. None if there is none, or no decision is in sight."""
+        if self.current_model.name == BASE:
+            return None
+        tally = self.compare_with_predecessor()
+        num_prompts = tally.prompts + MAX_MISSING_VOTES if len(self.prompts) == 1 else len(self.comparison_prompts)
+        return estimate_missing_votes(tally, num_prompts) if tally.outcome == "open" else None
 
     def list_new_votes(self) -> list[Vote]:
         """Return the votes with a winner that `current_model` has not learned: for a LoRA, those on its own images."""
@@ -137,7 +149,12 @@ class Arena:
             RaftdiffError: see `generate_comparison`.
         """
         seeds = [self._rng.randrange(2**31) for _ in range(2)]
-        if self.is_blind_test or (self.models.loras and self._rng.random() < TWO_MODEL_PROBABILITY):
+        is_nearly_decided = (self.count_missing_votes() or math.inf) <= NUM_BLIND_VOTES
+        if (
+            self.is_blind_test
+            or is_nearly_decided
+            or (self.models.loras and self._rng.random() < TWO_MODEL_PROBABILITY)
+        ):
             prompt = next(self._comparison_order)
             tasks = [(model, seeds[:1]) for model in self._choose_models()]
         else:

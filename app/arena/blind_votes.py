@@ -8,11 +8,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+import numpy as np
 from scipy.special import bdtr, betainc, betaln
+from scipy.stats import binom
 
 from .votes import Vote
 
 ERROR_RATE = 0.025  # in each direction
+VOTE_STEP = 5  # to which an estimate of missing votes is rounded up
+MAX_MISSING_VOTES = 200
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,6 +28,10 @@ class Tally:
     votes: int
     prompts: int
     outcome: Literal["better", "worse", "open"]
+    pairs: tuple[int, int]
+    """The pairs that it has won and lost, each by its first vote with a winner."""
+    leads: tuple[int, ...]
+    """For each prompt of these pairs, the wins minus the losses."""
 
 
 def tally_votes(votes: Sequence[Vote], model: str) -> Tally:
@@ -53,7 +61,42 @@ def tally_votes(votes: Sequence[Vote], model: str) -> Tally:
     elif is_preferred(pairs[-1], pairs[1], prompts_lost, prompts_won):
         outcome = "worse"
     num_prompts = len({vote.prompt for vote in votes})
-    return Tally(wins=results[1], losses=results[-1], votes=len(votes), prompts=num_prompts, outcome=outcome)
+    return Tally(
+        wins=results[1],
+        losses=results[-1],
+        votes=len(votes),
+        prompts=num_prompts,
+        outcome=outcome,
+        pairs=(pairs[1], pairs[-1]),
+        leads=tuple(lead_by_prompt.values()),
+    )
+
+
+def estimate_missing_votes(tally: Tally, num_prompts: int) -> int | None:
+    """Estimate the votes with a winner that would decide an open test, if they went as those so far.
+
+    Args:
+        tally: the votes so far.
+        num_prompts: the number of prompts that further pairs take in turns, beginning with those without a vote.
+
+    Returns:
+        A multiple of `VOTE_STEP`, or None if `MAX_MISSING_VOTES` would not decide.
+    """
+    losses, wins = sorted(tally.pairs)  # of the model that leads
+    if wins == losses:
+        return None
+    sign = 1 if tally.pairs[0] == wins else -1
+    win_rate = wins / (wins + losses)
+    lead_P = np.array([0] * (num_prompts - len(tally.leads)) + [sign * lead for lead in tally.leads])
+    for count in range(VOTE_STEP, MAX_MISSING_VOTES + 1, VOTE_STEP):
+        votes_P = np.bincount(np.arange(count) % len(lead_P), minlength=len(lead_P))
+        # With k of its n further votes, a prompt is won if lead + k - (n - k) > 0.
+        prompts_won = binom.sf((votes_P - lead_P) // 2, votes_P, win_rate).sum()
+        prompts_lost = binom.cdf((votes_P - lead_P - 1) // 2, votes_P, win_rate).sum()
+        expected = (wins + count * win_rate, losses + count * (1 - win_rate), prompts_won, prompts_lost)
+        if is_preferred(*map(round, expected)):
+            return count
+    return None
 
 
 def is_preferred(wins: int, losses: int, prompts_won: int, prompts_lost: int) -> bool:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from threading import Lock
 
 from raftdiff.app.arena.arena import HELD_OUT_FRACTION, NUM_BLIND_VOTES, Arena
+from raftdiff.app.arena.blind_votes import MAX_MISSING_VOTES
 from raftdiff.app.arena.votes import Vote
 from raftdiff.app.models import BASE
 from raftdiff.assembly.prompts import MAX_HELD_OUT
@@ -104,19 +105,21 @@ def describe_blind_test(arena: Arena) -> str:
         return ""
     tally = arena.compare_with_predecessor()
     if arena.is_blind_test:
-        num_missing = max(1, NUM_BLIND_VOTES - tally.votes)
-        return f"Blind test: vote on {num_missing} more to find out whether training helped."
+        num_left = max(1, NUM_BLIND_VOTES - tally.votes)
+        return f"Blind test: vote on {num_left} more to find out whether training helped."
     if tally.outcome == "better":
         conclusion = "you prefer the LoRA"
     elif tally.outcome == "worse":
         conclusion = "it is worse; vote on more pairs, and train again"
     elif tally.prompts < MIN_COUNT:  # more votes on the same prompts could not decide
         conclusion = f"{tally.prompts} prompts are too few to tell; vote on at least {MIN_COUNT}"
+    elif num_missing := arena.count_missing_votes():
+        conclusion = f"this may be chance; about {num_missing} more votes between the two should tell"
     else:
-        conclusion = "this may be chance; keep voting"
+        conclusion = f"they are so close that even {MAX_MISSING_VOTES} more votes may not tell"
     score = f"won {tally.wins} and lost {tally.losses} blind votes"
     text = f"“{arena.current_model.name}” {score} against “{arena.predecessor.name}”: {conclusion}."
-    if arena.comparison_prompts != arena.held_out_prompts:
+    if len(arena.comparison_prompts) > len(arena.held_out_prompts):
         text += " Few prompts are held out, so the test also used training prompts."
     return text
 

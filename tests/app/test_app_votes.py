@@ -17,7 +17,7 @@ import yaml
 from safetensors.torch import load_file
 
 from raftdiff.app.arena.arena import NUM_BLIND_VOTES, Arena
-from raftdiff.app.arena.blind_votes import is_preferred, tally_votes
+from raftdiff.app.arena.blind_votes import estimate_missing_votes, is_preferred, tally_votes
 from raftdiff.app.arena.leaderboard import (
     ELO_SCALE,
     compute_agreements,
@@ -324,6 +324,19 @@ def test_blind_test_needs_enough_pairs_and_prompts(wins, losses, num_prompts, nu
     assert (tally.wins, tally.losses, tally.outcome) == (wins, losses, outcome)
 
 
+@pytest.mark.parametrize("model", ["lora", "base"])
+@pytest.mark.parametrize(("wins", "num_prompts", "missing"), [(16, 20, 5), (14, 20, 45), (11, 20, None), (19, 5, None)])
+def test_missing_votes_are_those_that_decide_at_the_same_rate(model, wins, num_prompts, missing):
+    def tally(count: int):
+        num_wins = round(count * wins / 20)
+        choices = ["right"] * num_wins + ["left"] * (count - num_wins)
+        votes = [make_vote("base", "lora", choice, prompt=str(i % num_prompts)) for i, choice in enumerate(choices)]
+        return tally_votes([replace(vote, token=str(index)) for index, vote in enumerate(votes)], model)
+
+    assert estimate_missing_votes(tally(20), num_prompts) == missing
+    assert (tally(20 + (missing or 200)).outcome == "open") == (missing is None)
+
+
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("win_rates", "expected"),
@@ -436,12 +449,8 @@ def test_single_model_is_paired_with_itself(tmp_path, votes):
         assert compared == (pair.left.seed == pair.right.seed)
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize(
-    ("num_prompts", "conclusion"),
-    [(1, "you prefer the LoRA"), (2, "vote on at least 6"), (10, "you prefer the LoRA"), (60, "you prefer the LoRA")],
-)
-def test_blind_votes_use_enough_prompts_or_ask_for_more(tmp_path, votes, num_prompts, conclusion):
+def take_blind_test(tmp_path, votes, num_prompts: int, num_losses: int) -> Arena:
+    """Vote on 20 pairs, of which the LoRA loses the first ones."""
     prompts = [Prompt(text=f"picture {i}") for i in range(num_prompts)]
     models = ModelManager(ModelConfig(path="tiny"), [], pipeline=make_tiny_pipeline())
     write_lora(tmp_path / "lora", seed=0)
@@ -449,12 +458,36 @@ def test_blind_votes_use_enough_prompts_or_ask_for_more(tmp_path, votes, num_pro
     arena = Arena(models, votes, prompts, ImageSettings(steps=1, guidance=1.0), current_model="votes")
     for index in range(20):
         pair = arena.generate_pair()
-        winner = "votes" if index else "base"
+        winner = "base" if index < num_losses else "votes"
         votes.record(pair.token, "left" if pair.left.model.startswith(winner) else "right")
+    return arena
 
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("num_prompts", "num_losses", "conclusion"),
+    [
+        (1, 3, "you prefer the LoRA"),
+        (2, 1, "vote on at least 6"),
+        (10, 1, "you prefer the LoRA"),
+        (36, 3, "you prefer the LoRA"),  # 7 are held out
+        (36, 10, "even 200 more votes"),
+    ],
+)
+def test_blind_votes_use_enough_prompts_or_ask_for_more(tmp_path, votes, num_prompts, num_losses, conclusion):
+    arena = take_blind_test(tmp_path, votes, num_prompts, num_losses)
     assert conclusion in describe_blind_test(arena)
-    expected = arena.held_out_prompts if num_prompts == 60 else arena.prompts
-    assert {vote.prompt for vote in votes.all()} == set(expected)
+    voted = {vote.prompt for vote in votes.all()}
+    assert len(voted) == min(num_prompts, 20)
+    assert voted >= set(arena.held_out_prompts)
+
+
+@pytest.mark.integration
+def test_nearly_decided_blind_test_continues_and_counts_the_missing_votes(tmp_path, votes):
+    arena = take_blind_test(tmp_path, votes, num_prompts=36, num_losses=4)
+    assert "about 5 more votes" in describe_blind_test(arena)
+    pairs = [arena.generate_pair() for _ in range(8)]
+    assert all(pair.left.model != pair.right.model for pair in pairs)
 
 
 @pytest.mark.integration

@@ -108,6 +108,7 @@ class LoraTab:
         is_queued = name in self.queue.list_active()
         stage = self.queue.read_stage(name) if is_queued else None
         blind_test = read_blind_test(run.paths) if run else None
+        is_tested = blind_test and run and run.result and blind_test.round == run.result.verdict.round
         return pages.render(
             "lora",
             names=self.workspace.list_run_names(),
@@ -119,19 +120,19 @@ class LoraTab:
             done=max(run.rounds_done if run else 0, stage.round - 1 if stage else 0),  # reports may lag behind
             error=self.queue.read_output(name).strip().splitlines()[-3:] if status == "failed" else [],
             has_votes=run and get_goal(run.config) == "votes",
-            is_tested=blind_test and run and run.result and blind_test.round == run.result.verdict.round,
+            is_decided=is_tested and blind_test and blind_test.outcome != "open",
             can_train=self.workspace.config.can_train and self.queue.accepts_name(name),
             download=DOWNLOAD_URL,
         )
 
     def _on_click(self, event: gr.EventData) -> tuple[str, str]:
-        """Stop, resume or improve a run. Returns its summary, and the link to follow."""
+        """Stop, resume, test or improve a run. Returns its summary, and the link to follow."""
         name = get_event_value(event, "run")
         action = get_event_value(event, "id")
         run = self._open(name)
         if action == "stop":
             self.queue.stop(name)
-        elif action == "improve" and run and get_goal(run.config) == "votes":
+        elif action in ("test", "improve") and run and get_goal(run.config) == "votes":
             self.workspace.select(run.config)
             self.workspace.vote_on(name)
             return self._render_summary(name, run), make_link("vote")

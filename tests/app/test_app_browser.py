@@ -578,7 +578,7 @@ def test_votes_lead_to_a_file_and_a_blind_test(runs, open_empty_app, tmp_path):
     page.click("#rd-train-votes")
     check_download(page, tmp_path, "votes")
 
-    page.get_by_role("button", name="Keep improving").click()
+    page.get_by_role("button", name="Blind test").click()
     expect(page.locator("#rd-vote-progress")).to_contain_text("Blind test: vote on 20 more")
     vote(page, "ArrowLeft")
     expect(page.locator("#rd-vote-progress")).to_contain_text("vote on 19 more")

@@ -20,15 +20,12 @@ from raftdiff.config.recipes import SEEDS_PER_PROMPT
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
-from raftdiff.core.registry import model_path
 from raftdiff.loop.folder.new_run_advice import check_run_format, explain_fixed_settings
 from raftdiff.loop.folder.resume import check_unused
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.planning.memory import fit_memory
 from raftdiff.reporting.display import TerminalDisplay
 from raftdiff.reporting.model_card import MODEL_CARD_FILE
-from raftdiff.reporting.report import sum_work
-from raftdiff.reporting.result import Result
 from raftdiff.reporting.tables import build_results_table
 from raftdiff.runtime.distributed import check_shared_folder, detect_lost_peers
 from raftdiff.runtime.programs import get_rank
@@ -53,8 +50,7 @@ DEMO_GOALS = {
 
 def train(args: Namespace, console: Console) -> None:
     """Train with the configuration of the command line."""
-    result = _train_and_print(args.config, console, allow_code=args.allow_code)
-    _print_next_step(result, result.load_snippet, console)
+    _train_and_print(args.config, console, allow_code=args.allow_code)
 
 
 def resume(args: Namespace, console: Console) -> None:
@@ -70,8 +66,7 @@ def resume(args: Namespace, console: Console) -> None:
         minutes = validate_settings(RunConfig, {"minutes": limit}, where="command line").minutes
         config = config.model_copy(update={"minutes": minutes})
     config = prepare_resume(config, allow_code=args.allow_code)
-    result = _train_and_print(config, console, allow_code=args.allow_code, resume=True)
-    _print_next_step(result, result.load_snippet, console)
+    _train_and_print(config, console, allow_code=args.allow_code, resume=True)
 
 
 def demo(args: Namespace, console: Console) -> None:
@@ -85,27 +80,7 @@ def demo(args: Namespace, console: Console) -> None:
     if preset.name == "demo":  # further seeds would add a third to a newcomer's wait
         config = override_config(config, evaluation={"max_final_seeds": SEEDS_PER_PROMPT})
     console.print(DEMO_GOALS[args.task], soft_wrap=True)
-    result = _train_and_print(config, console)
-    diversity = result.aligned[0].metrics["diversity"].mean / result.base[0].metrics["diversity"].mean
-    limit = "" if args.task == "text" else f"; below {result.config.evaluation.min_diversity:.0%} it has collapsed"
-    console.print(f"diversity is {diversity:.0%} of the base model's{limit}")
-    if args.task == "text":
-        path = str(model_path(preset.model.path, "text"))
-        load_base = f"model = AutoModelForCausalLM.from_pretrained({path!r})"
-    else:
-        path = str(model_path(preset.model.path, "pipeline"))
-        load_base = f"pipe = DiffusionPipeline.from_pretrained({path!r})"
-    _print_next_step(result, f"{load_base}; {result.load_snippet}", console)
-
-
-def _print_next_step(result: Result, load_snippet: str, console: Console) -> None:
-    """Print the advice of the verdict, and how to load a model that is better or may be."""
-    if result.verdict.advice:
-        console.print(result.verdict.advice, soft_wrap=True)
-    if result.verdict.kind == "healthy":
-        console.print(f"load it  {load_snippet}", soft_wrap=True)
-    elif result.verdict.kind == "inconclusive":
-        console.print(f"try it  {load_snippet}", soft_wrap=True)
+    _train_and_print(config, console)
 
 
 def _run_public_demo(args: Namespace, console: Console) -> None:
@@ -125,7 +100,7 @@ def _run_public_demo(args: Namespace, console: Console) -> None:
     console.print(f"LoRA    {run.config.paths.lora}; its {MODEL_CARD_FILE} shows how to load it", soft_wrap=True)
 
 
-def _train_and_print(config: RunConfig, console: Console, *, allow_code: bool = False, resume: bool = False) -> Result:
+def _train_and_print(config: RunConfig, console: Console, *, allow_code: bool = False, resume: bool = False) -> None:
     """Run all rounds with a progress display, and print how the LoRA compares with its base model."""
     creates_folder = not resume and get_rank() == 0
     if creates_folder:  # other ranks cannot check this: the folder may exist by the time they get here
@@ -143,21 +118,8 @@ def _train_and_print(config: RunConfig, console: Console, *, allow_code: bool = 
     console.print()
     console.print(build_results_table(result.base, result.aligned, run.config.trained_rewards, run.config.penalties))
     console.print()
-    console.print(result.verdict.summary)
-    console.print(result.verdict.message)
-    if result.full_size_message:
-        console.print(result.full_size_message)
-    for warning in result.warnings:
-        console.print(warning)
-    work = ", ".join(f"{count:,} {unit}" for unit, count in sum_work(result.reports).items())
-    console.print(f"cost    {work}")
-    console.print(f"report  {result.report_path}")
-    console.print(f"LoRA    {result.lora_path}")
-    if result.comfyui_path:
-        console.print(f"ComfyUI {result.comfyui_path}", soft_wrap=True)
-    if result.usage:
-        console.print(" ".join(result.usage), soft_wrap=True)
-    return result
+    for line in result.list_closing_lines():
+        console.print(line, soft_wrap=True)
 
 
 @detect_lost_peers()

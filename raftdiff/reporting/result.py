@@ -32,7 +32,7 @@ from .images import make_pair_grid, pair_samples, view_pair
 from .pages import render_page
 from .sidecars import list_sidecars
 from .tables import MetricRow, build_metric_rows
-from .usage import describe_usage
+from .usage import describe_requirements, describe_usage
 
 if TYPE_CHECKING:
     import pandas
@@ -268,23 +268,20 @@ class Result:
         store = open_evaluation_store(self.folder, self.base[0].guidance_scale)
         return pair_samples(store.list_samples(0), store.list_samples(self.exported.round), max_pairs)
 
+    def list_closing_lines(self) -> list[str]:
+        """Return the lines that end a run: the verdict, its advice and warnings, and the paths of LoRA and report."""
+        lines = [self.verdict.summary, self.verdict.advice, *self.warnings]
+        lines.append(f"LoRA    {self.comfyui_path or self.lora_path}")
+        lines.append(f"report  {self.report_path}")
+        lines.append(" ".join(describe_requirements(self.config, has_file=self.comfyui_path is not None)))
+        return [line for line in lines if line]
+
     def __repr__(self) -> str:
-        lines = [self.verdict.summary, self.verdict.message]
+        lines = [*self.list_closing_lines(), *self.notes]
         gain = self.aligned[0].gains.get("reward")
         if gain is not None:
             mean, bounds = format_interval(gain)
-            lines.append(f"Exported round {self.exported.round}: reward {mean} over the base model (95%: {bounds}).")
-        if self.full_size_message:
-            lines.append(self.full_size_message)
-        lines += self.warnings
-        lines.append(f"LoRA    {self.lora_path}")
-        if self.comfyui_path:
-            lines.append(f"ComfyUI {self.comfyui_path}")
-        lines.append(f"report  {self.report_path}")
-        lines += self.usage
-        lines += self.notes
-        if self.verdict.advice:
-            lines.append(self.verdict.advice)
+            lines.insert(1, f"Exported round {self.exported.round}: reward {mean} over the base model (95%: {bounds}).")
         return "\n".join(lines).replace("\N{MINUS SIGN}", "-")  # which Windows cannot print to a file
 
     def _repr_html_(self) -> str:

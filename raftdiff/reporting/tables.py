@@ -10,7 +10,7 @@ from typing import Literal
 
 from raftdiff.core.types import Evaluation, Interval, Modality
 from raftdiff.runtime.terminal import Table, to_literal_text
-from raftdiff.verdict.evaluation import HELD_OUT_PAIRS, TRUNCATED
+from raftdiff.verdict.evaluation import HELD_OUT_PAIRS, PREDICTION_NORM, TRUNCATED
 
 from .formatting import MISSING_VALUE, choose_decimals, format_interval, format_number
 
@@ -154,7 +154,7 @@ def build_results_table(
         penalties: the names of the rewards for which lower is better.
 
     Returns:
-        A table with each metric's means, gain and 95% confidence interval.
+        A table with each metric's means, gain and 95% confidence interval. The prediction norm is left to the report.
     """
     table = Table(header_style="bold")
     table.add_column("metric")
@@ -163,9 +163,11 @@ def build_results_table(
         table.add_column(title, justify="right")
     table.add_column("95% interval")
     styles = {"better": "green", "worse": "red", "unsure": ""}
-    for guidance, rows in group_by_guidance(build_metric_rows(base, aligned, trained, penalties)):
-        table.add_row(to_literal_text(guidance, style="italic"))
-        for row in rows:
+    rows = [row for row in build_metric_rows(base, aligned, trained, penalties) if row.metric != PREDICTION_NORM]
+    for guidance, section in group_by_guidance(rows):
+        if len(aligned) > 1:
+            table.add_row(to_literal_text(guidance, style="italic"))
+        for row in section:
             gain = to_literal_text(row.gain, style=styles[row.verdict])
             table.add_row(row.metric, row.role, row.base, row.aligned, gain, row.interval)
     return table

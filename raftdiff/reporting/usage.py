@@ -15,9 +15,14 @@ def describe_usage(config: RunConfig, file_name: str | None) -> list[str]:
     Returns:
         Sentences in plain text. Empty if there is neither a file nor a trigger.
     """
+    requirements = describe_requirements(config, has_file=bool(file_name))
+    return [f"Copy {file_name} to ComfyUI/models/loras.", *requirements] if file_name else requirements
+
+
+def describe_requirements(config: RunConfig, *, has_file: bool) -> list[str]:
+    """Say what a LoRA needs to give the images of the report. `has_file` is whether it has a file for ComfyUI."""
     sentences = []
-    if file_name:
-        sentences.append(f"Copy {file_name} to ComfyUI/models/loras.")
+    if has_file:
         if config.adapter.method == "dora":
             sentences.append("It is a DoRA: use it only in ComfyUI, at strength 1.")
         if config.adapter.init_from:

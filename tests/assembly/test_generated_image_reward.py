@@ -10,6 +10,7 @@ import torch
 from peft import PeftModel
 from transformers import AutoModelForCausalLM
 
+import raftdiff
 from raftdiff.assembly.build import build
 from raftdiff.assembly.generated_image_reward import GeneratedImageReward
 from raftdiff.assembly.prompts import build_prompts
@@ -25,7 +26,6 @@ from raftdiff.functional.seeds import derive_sample_seed
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reward_models.image_stats import ImageStatsReward, JpegReward
 from raftdiff.storage.samples import SampleStore
-from raftdiff.verdict.verdict import Finding
 from support.cli import run_cli
 from support.rounding import assert_same
 from support.tiny_runs import make_tiny_pipeline
@@ -152,12 +152,10 @@ def test_example_scores_captions_by_generated_images(tmp_path):
 
 
 @pytest.mark.integration
-def test_llm_demo_prints_table_and_load_snippet(tmp_path, monkeypatch):
+def test_llm_demo_prints_table_and_a_lora_that_loads(tmp_path, monkeypatch):
     small = shrink_config(load_preset("demo-text"), tmp_path, held_out="shapes-text:translation/4/13")
     (tmp_path / "demo-text.yaml").write_text(dump_config(small), encoding="utf-8")
     monkeypatch.setattr(loading, "PRESETS_DIR", tmp_path)
-    # So small a run gains nothing.
-    monkeypatch.setattr("raftdiff.verdict.verdict._classify", lambda *_: Finding("healthy", "", ""))
     shown = run_cli("demo", "text", "--output", tmp_path, "--seed", 3)
     assert shown.code == 0, shown.err
     table = shown.out.split("\n\n")[1]
@@ -165,10 +163,11 @@ def test_llm_demo_prints_table_and_load_snippet(tmp_path, monkeypatch):
         assert name in table
     folder = tmp_path / "demo-text"
     assert load_config(folder / "config.yaml").seed == 3 and (folder / "report.html").is_file()
-    (line,) = re.findall("load it  (.*)", shown.out)
-    loaded = {"AutoModelForCausalLM": AutoModelForCausalLM}
-    exec(line, loaded)
-    assert isinstance(loaded["model"], PeftModel) and str(folder / "lora") in line
+    model = AutoModelForCausalLM.from_pretrained(raftdiff.model_path("shapes", "text"))
+    loaded = {"model": model}
+    exec(raftdiff.rewrite_report(folder).load_snippet, loaded)
+    assert isinstance(loaded["model"], PeftModel)
+    assert f"LoRA    {folder / 'lora'}" in shown.out
 
 
 def test_llm_demo_reports_on_unseen_prompts():

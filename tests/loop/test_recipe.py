@@ -302,7 +302,7 @@ def test_run_stops_after_three_harmful_rounds_and_exports_the_least_harmful(tmp_
     result = run_rounds(run)
     assert result.reports[-1].round == 3
     assert result.exported.round == 2
-    assert "Do not use this LoRA" in str(result).splitlines()[0]
+    assert str(result).startswith("Do not use this LoRA")
     report = result.report_path.read_text()
     assert "Do not use this LoRA" in report
     assert "Load the adapter" not in report
@@ -378,14 +378,19 @@ def test_block_between_evaluations_is_evaluated_if_its_own_scores_fell(
 
 
 @pytest.mark.integration
-def test_command_does_not_offer_to_load_a_lora_that_gained_nothing(tmp_path, capsys):
+def test_command_ends_with_the_table_one_verdict_and_two_paths(tmp_path, capsys):
     options = ["--rounds=1", "--prompts.per_round=1", "--training.steps=1", "--training.learning_rate=1e-12"]
     evaluation = ["--evaluation.prompts=[a red cross, a blue circle]", "--sampling.num_inference_steps=2"]
     evaluation.append("--evaluation.seeds_per_prompt=2")
     main(["train", "--preset=demo", f"--output={tmp_path}", "--tracker=none", *options, *evaluation])
     output = capsys.readouterr().out
-    assert "docs/recipe.md#no-gain" in output.splitlines()[-1]
-    assert "load it" not in output
+    *_, table, conclusion = output.split("\n\n")
+    verdict, advice, lora, report = conclusion.splitlines()
+    assert len(table.splitlines()) <= 9
+    assert verdict.startswith("There is no reason to use this LoRA")
+    assert advice.endswith("docs/recipe.md#no-gain.")
+    assert lora == f"LoRA    {tmp_path / 'demo' / 'demo.safetensors'}"
+    assert report == f"report  {tmp_path / 'demo' / 'report.html'}"
 
 
 # -- the full size ----------------------------------------------------------------------------------------------------

@@ -333,7 +333,7 @@ def finished_run(model: Path, tmp_path_factory) -> Path:
     folder = tmp_path_factory.mktemp("runs")
     result = run_cli("train", write_config(model, folder, rounds=1))
     assert result.code == 0, result.err
-    assert "evaluation prompts" in result.out and "guidance" not in result.out
+    assert "95% interval" in result.out and "guidance" not in result.out
     assert str(folder / "run" / "lora") in result.out
     return folder / "run"
 

@@ -59,15 +59,14 @@ def test_result_summary_is_short(result_and_output):
     result, _ = result_and_output
     gain = result.aligned[0].gains["reward"].mean
     lines = str(result).splitlines()
-    assert lines.pop(0) == result.verdict.summary
-    assert lines.pop(2) == result.overlap_warning
-    assert lines.pop() == result.verdict.advice
-    assert len(lines) == 6
-    assert lines[0] == result.verdict.message
-    assert float(re.search(r"reward ([+\d.\u2212]+) over", lines[1])[1].replace("\u2212", "-")) == pytest.approx(
-        gain, abs=0.1
-    )
-    assert lines[2] == f"LoRA    {result.lora_path}"
+    assert float(re.search(r"reward (\S+) over", lines.pop(1))[1]) == pytest.approx(gain, abs=0.1)
+    assert lines == [
+        result.verdict.summary,
+        result.verdict.advice,
+        result.overlap_warning,
+        f"LoRA    {result.comfyui_path}",
+        f"report  {result.report_path}",
+    ]
 
 
 def test_history_has_row_for_each_round(result_and_output):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import replace
 
 import numpy as np
@@ -10,6 +9,7 @@ import pytest
 import torch
 from diffusers import StableDiffusionInstructPix2PixPipeline
 
+import raftdiff
 from raftdiff.assembly.prompts import build_prompts
 from raftdiff.config import loading
 from raftdiff.config.loading import load_preset
@@ -20,7 +20,6 @@ from raftdiff.shapes.prompts import edits
 from raftdiff.shapes.rewards import ShapesEditReward
 from raftdiff.shapes.scenes import Scene, SceneObject, render
 from raftdiff.storage.metrics import read_finished_reports
-from raftdiff.verdict.verdict import Finding
 from support.cli import run_cli
 
 CIRCLE = SceneObject(shape="circle", rgb=(220, 40, 40), x=40, y=20, radius=10)
@@ -100,20 +99,17 @@ tracker: none
 
 
 @pytest.mark.slow
-def test_demo_prints_table_and_load_snippet(tmp_path, monkeypatch):
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "C\\Users"))  # the snippet must escape a backslash
+def test_demo_prints_table_and_its_lora_loads(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     (tmp_path / "demo-edit.yaml").write_text(SMALL, encoding="utf-8")
     monkeypatch.setattr(loading, "PRESETS_DIR", tmp_path)
-    # So small a run gains nothing.
-    monkeypatch.setattr("raftdiff.verdict.verdict._classify", lambda *_: Finding("healthy", "", ""))
 
     shown = run_cli("demo", "edit", "--output", tmp_path)
 
     assert shown.code == 0 and "shapes-edit" in shown.out.split("\n\n")[1], shown.err
-    (line,) = re.findall("load it  (.*)", shown.out)
-    loaded = {"DiffusionPipeline": StableDiffusionInstructPix2PixPipeline}
-    exec(line, loaded)
-    assert loaded["pipe"].get_active_adapters() and str(tmp_path / "demo-edit" / "lora") in line
+    pipe = StableDiffusionInstructPix2PixPipeline.from_pretrained(raftdiff.model_path("shapes-edit", "pipeline"))
+    exec(raftdiff.rewrite_report(tmp_path / "demo-edit").load_snippet, {"pipe": pipe})
+    assert pipe.get_active_adapters()
 
 
 @pytest.mark.slow

@@ -90,9 +90,12 @@ def test_terminal_report_and_card_name_the_file_and_trigger(renamed):
     card = (renamed.lora / "README.md").read_text(encoding="utf-8").replace("\\", "")
     result = raftdiff.rewrite_report(renamed.folder)
     for text in (terminal, first_screen, card, repr(result)):
-        assert "renamed.safetensors to ComfyUI/models/loras" in text
+        assert "renamed.safetensors" in text
         assert 'trigger "sks"' in text
         assert "this LoRA" in text
+    assert terminal.count("renamed.safetensors") == 1
+    assert "renamed.safetensors to ComfyUI/models/loras" in first_screen
+    assert "renamed.safetensors to ComfyUI/models/loras" in card
     assert first_screen.count("<img") == 8
 
 

@@ -94,7 +94,7 @@ def summarize_evaluation(
         samples: [N], ordered by prompt, then seed. All models need the same prompts and seeds.
         values: the scores [N] of each reward, by name. NaN for a sample that is invalid or could not be scored.
         guidance_scale: the scale that the samples were generated with; 1 is no guidance.
-        diversity: the diversity of the samples of each prompt, by prompt id.
+        diversity: the diversity of the samples of each prompt that has any, by prompt id.
         weights: the weight of each trained reward. See `compute_evaluation_scores`.
         combine: how these are combined.
         statistics: the result of `compute_statistics`.
@@ -123,19 +123,19 @@ def summarize_evaluation(
     for name, value_N in values.items():
         failed_N |= value_N.isnan() & ~inapplicable[name] if name in inapplicable else value_N.isnan()
     weights = weights or {}
-    signs = {name: -1.0 if name in penalties else 1.0 for name in judges} | {
-        name: math.copysign(1.0, weight) for name, weight in weights.items() if weight
-    }
+    signs = {name: -1.0 if name in penalties else 1.0 for name in judges}
+    signs |= {name: math.copysign(1.0, weight) for name, weight in weights.items() if weight}
     filled = dict(values)
     for name in signs.keys() & values.keys():
-        worst = _find_worst_score(values[name], base.per_sample.get(name, ()) if base else (), signs[name])
-        filled[name] = values[name].masked_fill(invalid_N, worst)
+        base_values = base.per_sample.get(name, ()) if base else ()
+        filled[name] = _fill_with_worst(values[name], invalid_N, base_values, signs[name])
     scores = compute_evaluation_scores(filled, weights, combine, base=base, inapplicable=inapplicable)
     unmeasured = [name for name, mask_N in inapplicable.items() if mask_N.all()]
     per_sample = {name: score_N.tolist() for name, score_N in scores.items() if name not in unmeasured}
 
     # Each sample gets the diversity of its prompt, so that all metrics have one value per sample.
-    diversities = [math.nan if sample.invalid_reason else diversity[sample.prompt.id] for sample in samples]
+    prompt_ids = [sample.prompt.id for sample in samples]
+    diversities = np.where(invalid_N, math.nan, [diversity.get(key, math.nan) for key in prompt_ids]).tolist()
     if not all(math.isnan(value) for value in diversities):
         per_sample["diversity"] = diversities
     if any(sample.prediction_norm for sample in samples):
@@ -145,7 +145,6 @@ def summarize_evaluation(
     if kl:
         per_sample[KL] = list(kl)
 
-    prompt_ids = [sample.prompt.id for sample in samples]
     metrics = {}
     gains = {}
     for name, column in per_sample.items():
@@ -204,10 +203,14 @@ def compute_statistics(
     return drop_nan(statistics)
 
 
-def _find_worst_score(value_N: torch.Tensor, base_values: Sequence[float], sign: float) -> float:
-    """Return the worst score of this model and the base model. `sign` is -1 if lower is better."""
+def _fill_with_worst(
+    value_N: torch.Tensor, invalid_N: torch.Tensor, base_values: Sequence[float], sign: float
+) -> torch.Tensor:
+    """Give invalid samples the worst score of this model and the base model. `sign` is -1 if lower is better."""
+    if not invalid_N.any():
+        return value_N
     known = [value for value in (*value_N.tolist(), *base_values) if not math.isnan(value)]
-    return min(known, key=lambda value: sign * value, default=math.nan)
+    return value_N.masked_fill(invalid_N, min(known, key=lambda value: sign * value, default=math.nan))
 
 
 def _move_interval(interval: Interval, mean: float) -> Interval:

@@ -57,6 +57,8 @@ class History:
     """See `PairedEvaluation.choice_bias`."""
     reports: Sequence[RoundReport] = ()
     """The reports that they come from, which also say how the rounds were trained."""
+    _gains: dict[tuple[str, int, int, float], Interval] = field(default_factory=dict, init=False, compare=False)
+    """A cache, because a verdict asks for each gain many times."""
 
     @classmethod
     def from_reports(cls, config: RunConfig, reports: Sequence[RoundReport]) -> History:
@@ -178,8 +180,11 @@ class History:
                     f"`{self.config.format_command('resume', self.config.folder)}` restores it from the newest "
                     "checkpoint"
                 )
-            gain_N = np.subtract(after.per_sample[name], before.per_sample[name])
-            return gain_interval(gain_N, self._label_prompts(len(gain_N)), level=level)
+            key = (name, round, reference, level)
+            if key not in self._gains:
+                gain_N = np.subtract(after.per_sample[name], before.per_sample[name])
+                self._gains[key] = gain_interval(gain_N, self._label_prompts(len(gain_N)), level=level)
+            return self._gains[key]
         if name and name in after.metrics and name in before.metrics:
             return difference_interval(after.metrics[name], before.metrics[name], level=level)
         return Interval(mean=math.nan, low=math.nan, high=math.nan, count=0)

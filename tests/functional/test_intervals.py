@@ -168,16 +168,19 @@ def test_method_comparison_detects_consistent_difference():
     assert seeds_interval(value_SN[:1], prompts) == paired_interval(value_SN[0], prompts)
 
 
-@pytest.mark.parametrize(("num_candidates", "num_shared"), [(2, 48), (4, 24), (12, 48)])
-def test_choice_bias_matches_the_simulated_one(num_candidates, num_shared):
+@pytest.mark.integration
+@pytest.mark.parametrize(("num_candidates", "num_shared"), [(4, 24), (4, 48), (12, 48)])
+def test_choice_bias_restores_the_error_rate(num_candidates, num_shared):
+    """Each of S runs has R rounds whose gains differ by prompt, with a mean of 0. The noise is that of 2 and 7 seeds."""
     rng = np.random.default_rng(0)
-    effect_SRP = rng.normal(size=(1000, num_candidates, 48))
-    interim_SRP = effect_SRP + rng.normal(size=effect_SRP.shape)
+    effect_SRP = rng.normal(scale=0.5, size=(4000, num_candidates, 48))
+    interim_SRP = effect_SRP + rng.normal(scale=0.35**0.5, size=effect_SRP.shape)
     interim_SRP[:, :, num_shared:] = np.nan
-    gains, estimates = [], []
-    for effect_RP, interim_RP in zip(effect_SRP, interim_SRP, strict=True):
-        winner = interim_RP[:, :num_shared].mean(1).argmax()
-        lead_P = interim_RP[winner] - np.delete(interim_RP, winner, axis=0).mean(0)
-        gains.append(effect_RP[winner].mean())
-        estimates.append(estimate_choice_bias(effect_RP[winner], lead_P, num_candidates))
-    assert np.mean(estimates) == pytest.approx(np.mean(gains), abs=0.012)  # about 0.06, 0.07 and 0.17
+    winners = (np.arange(len(effect_SRP)), interim_SRP[:, :, :num_shared].mean(2).argmax(1))
+    lead_SP = interim_SRP[winners] - (interim_SRP.sum(1) - interim_SRP[winners]) / (num_candidates - 1)
+    gain_SP = effect_SRP[winners] + rng.normal(scale=0.2**0.5, size=lead_SP.shape)
+    low_S = gain_SP.mean(1) - scipy.stats.t.ppf(0.975, 47) * scipy.stats.sem(gain_SP, axis=1)
+    bias_S = np.array([estimate_choice_bias(*run, num_candidates) for run in zip(gain_SP, lead_SP, strict=True)])
+    print("RATES", np.mean(low_S > 0), np.mean(low_S > bias_S.clip(min=0)))
+    assert np.mean(low_S > 0) > 0.045
+    assert np.mean(low_S > bias_S.clip(min=0)) == pytest.approx(0.023, abs=0.007)

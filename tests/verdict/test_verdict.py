@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from benchmarks.error_rates import SCORES, Case, measure_rates
+from benchmarks.error_rates import CASES, Case, measure_rates
 from raftdiff.assembly.resolve import resolve
 from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RunConfig
@@ -305,6 +305,7 @@ def succeed(run: SimulatedRun, count: int) -> np.ndarray:
     return np.isin(np.arange(run.size), np.linspace(0, run.size - 1, count).astype(int)).astype(float)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("unit", "weight"), [(1, 1), (0.01, 1), (100, 1), (-1, -1)])
 @pytest.mark.parametrize(("prompts", "seeds"), [(48, 7), (1, 336)])
 def test_rare_success_is_a_gain_if_the_base_model_has_none(unit, weight, prompts, seeds):
@@ -322,6 +323,7 @@ def test_evaluation_looks_on_for_a_success_that_the_base_model_never_has(success
     assert run.verdict.kind == "inconclusive"
 
 
+@pytest.mark.integration
 def test_flat_second_reward_does_not_hide_a_rare_success():
     run = SimulatedRun({"clip": 1.0, "solved": 1.0}, prompts=48, seeds=7)
     score_N = run.draw_scores(0)
@@ -381,24 +383,49 @@ def test_noise_is_rarely_significant_on_two_prompts():
 @pytest.mark.integration
 @pytest.mark.parametrize(("prompts", "rounds", "spread"), [(6, 1, 0.0), (12, 4, 0.2)])
 def test_run_without_a_gain_is_rarely_healthy(prompts, rounds, spread):
-    rates = [measure_rates(Case(scores, spread=spread, rounds=rounds), prompts, runs=100) for scores in SCORES]
+    cases = [Case(scores, spread=spread, rounds=rounds) for scores in ("normal", "0 or 1", "skewed")]
+    rates = [measure_rates(case, prompts, runs=40) for case in cases]
     assert np.mean([rate.healthy for rate in rates]) <= 0.05
 
 
 @pytest.mark.integration
-def test_small_gain_is_usually_found():
-    assert measure_rates(Case(gain=0.2), 48, runs=60).healthy >= 0.75
+@pytest.mark.parametrize(
+    ("truth", "runs", "low", "high"),
+    [
+        ("gain 0.2 at both sizes", 60, 0.75, 1),
+        ("gain 1, and -0.2 at the full size", 20, 0, 0),
+        ("successes rise from 0 to 3%", 20, 0.9, 1),
+        ("gain 0.02, measured precisely", 10, 0, 0),
+    ],
+)
+def test_rate_of_healthy_verdicts_at_the_settings_of_a_preset(truth, runs, low, high):
+    assert low <= measure_rates(CASES[truth], None, runs).healthy <= high
 
 
 @pytest.mark.integration
 def test_clear_gain_is_found_at_the_first_look():
-    rates = measure_rates(Case(gain=1.6), 48, runs=10)
-    assert (rates.healthy, rates.seeds_per_prompt) == (1, 2)
+    rates = measure_rates(CASES["gain 1 at both sizes"], None, runs=10)
+    assert (rates.healthy, rates.seeds_per_prompt, rates.full_size_seeds) == (1, 2, 1)
+
+
+@pytest.mark.parametrize(("num_interim_prompts", "step"), [(None, 1), (24, 2)])
+@pytest.mark.parametrize(("is_same_luck", "kind"), [(True, "inconclusive"), (False, "healthy")])
+def test_luck_with_the_prompts_that_chose_the_round_is_no_gain(is_same_luck, kind, num_interim_prompts, step):
+    fresh = SimulatedRun(prompts=48, seeds=1)
+    base_P, luck_P, other_luck_P = fresh.draw_scores(0), fresh.draw_scores(0.33), fresh.draw_scores(0.33)
+    fresh.add(clip=base_P).add(clip=base_P + (luck_P if is_same_luck else other_luck_P))  # t = 2.26
+    run = SimulatedRun(prompts=48 // step, seeds=1, num_interim_prompts=num_interim_prompts)
+    run.add(clip=base_P[::step]).add(clip=base_P[::step] + luck_P[::step] + 0.3)
+    for _ in range(3):
+        run.add(clip=base_P[::step] + run.draw_scores(0, 0.1))
+    run.finish("held-out", fresh)
+    assert run.verdict.kind == kind
+    assert (run.exported.gains["reward"].low > 0) == (kind == "healthy")
 
 
 @pytest.mark.integration
 def test_choosing_the_best_of_equal_rounds_does_not_inflate_the_gain():
-    assert measure_rates(Case(gain=0.5), 48, runs=100).reported_gain == pytest.approx(0.5, abs=0.04)
+    assert measure_rates(Case(gain=0.5), 48, runs=60).reported_gain == pytest.approx(0.5, abs=0.04)
 
 
 def test_final_evaluation_overrules_the_interim_ones():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from raftdiff.loop.budget import count_full_size_samples
 from raftdiff.reporting.formatting import format_estimate
 from raftdiff.runtime.terminal import Console, Table
 
@@ -79,6 +80,9 @@ def format_plan_details(plan: Plan) -> list[str]:
         lines.append(_describe_further_looks(plan))
     if size := config.evaluation.full_size:
         lines.append(f"full size: the base model and the LoRA at {size.width}x{size.height} pixels, at the end")
+        num_more = count_full_size_samples(config, plan.held_out, -1) - count_full_size_samples(config, plan.held_out)
+        if num_more:
+            lines.append(f"if a gain is not clear at the full size, that takes up to {num_more:,} more images")
     if config.prompts.writer:
         lines.append("write: prompts that a language model writes; their tokens do not count as passes")
     if plan.stop_reason:

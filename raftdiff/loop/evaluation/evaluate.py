@@ -222,6 +222,8 @@ class _Evaluator:
             diversity=diversity,
             kl=compute_text_log_ratios(context, self.policy, samples, is_base=base is None),
             judges=[reward.name for reward in untrained if not reward.is_statistic],
+            penalties=config.penalties,
+            meanings={each.reward.name: each.reward.meaning for each in rewards if each.reward.meaning},
             is_offline=self.is_offline,
             base=base,
             inapplicable=mask_inapplicable(samples, rewards),

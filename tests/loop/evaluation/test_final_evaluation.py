@@ -9,6 +9,7 @@ import zlib
 from collections.abc import Callable
 from contextlib import contextmanager
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -286,7 +287,7 @@ def test_time_limit_counts_the_texts_of_a_run_without_a_reward(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("settings", "count", "kinds"),
+    ("settings", "num_prompts", "kinds"),
     [
         ({"prompts": "shapes:open/144"}, 24, {"count", "relation"}),
         ({"prompts": ["a red circle", "two blue squares"]}, 8, {"relation"}),
@@ -295,11 +296,11 @@ def test_time_limit_counts_the_texts_of_a_run_without_a_reward(tmp_path):
         ({"prompts": ["a cat", "a dog"], "evaluation": {"other_prompts": []}}, 0, set()),
     ],
 )
-def test_default_other_prompts_differ_in_kind(settings, count, kinds):
+def test_default_other_prompts_differ_in_kind(settings, num_prompts, kinds):
     config = RunConfig.model_validate(settings)
     _, held_out = build_prompts(config, inspect=lambda model, pipeline: None)
     prompts = build_other_prompts(config, held_out, inspect=lambda model, pipeline: None)
-    assert len(prompts) == count
+    assert len(prompts) == num_prompts
     assert {prompt.metadata.get("kind") for prompt in prompts} == kinds
 
 
@@ -325,3 +326,26 @@ def test_trainer_is_freed_before_offloaded_models_return(tmp_path):
 
     with open_session(replace(make_run(configure(tmp_path)), offloading=offloading())) as session:
         trainer = weakref.ref(session.learner.trainer)
+
+
+def test_open_result_at_the_full_size_takes_more_seeds(tmp_path):
+    def judge(images: list[Any], prompts: list[str]) -> list[float]:
+        return noise(images, prompts) if "pixels" in run.display.text else redness(images, prompts)
+
+    run = make_run(configure(tmp_path, full_size={"height": 16, "width": 16}), judge)
+    result = run_rounds(run)
+    assert (result.final["held-out"].seeds_per_prompt, result.final["full-size"].seeds_per_prompt) == (2, 4)
+
+
+def test_outage_of_a_reward_changes_no_gain(tmp_path):
+    num_calls = count()
+
+    def judge(images: list[Any], prompts: list[str]) -> list[float]:
+        if "fresh seeds" in run.display.text and next(num_calls) < 5:
+            raise ConnectionError
+        return [float(PROMPTS.index(prompt)) for prompt in prompts]
+
+    run = make_run(configure(tmp_path, max_final_seeds=2), judge)
+    result = run_rounds(run)
+    assert result.base[0].failed == 4
+    assert result.aligned[0].gains["reward"].mean == 0

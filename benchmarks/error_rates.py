@@ -226,7 +226,7 @@ def measure_rates(case: Case, prompts: int | None, runs: int) -> Rates:
 
 def main() -> None:
     parser = ArgumentParser(description=__doc__, formatter_class=HelpFormatter)
-    parser.add_argument("--runs", type=int, default=200, help="simulated runs in each row")
+    parser.add_argument("--runs", type=int, default=300, help="simulated runs in each row")
     parser.add_argument("--prompts", type=int, help="held-out prompts, instead of the preset's")
     parser.add_argument("--cases", default="", help="only the rows whose truth contains this text")
     args = parser.parse_args()

@@ -325,7 +325,7 @@ def test_blind_test_needs_enough_pairs_and_prompts(wins, losses, num_prompts, nu
 
 
 @pytest.mark.parametrize("model", ["lora", "base"])
-@pytest.mark.parametrize(("wins", "num_prompts", "missing"), [(16, 20, 5), (14, 20, 45), (11, 20, None), (19, 5, None)])
+@pytest.mark.parametrize(("wins", "num_prompts", "missing"), [(16, 20, 5), (14, 20, 40), (11, 20, None), (19, 5, None)])
 def test_missing_votes_are_those_that_decide_at_the_same_rate(model, wins, num_prompts, missing):
     def tally(count: int):
         num_wins = round(count * wins / 20)

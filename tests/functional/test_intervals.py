@@ -171,7 +171,7 @@ def test_method_comparison_detects_consistent_difference():
 @pytest.mark.integration
 @pytest.mark.parametrize(("num_candidates", "num_shared"), [(4, 24), (4, 48), (12, 48)])
 def test_choice_bias_restores_the_error_rate(num_candidates, num_shared):
-    """Each of S runs has R rounds whose gains differ by prompt, with a mean of 0. The noise is that of 2 and 7 seeds."""
+    """S runs have R rounds whose gains differ by prompt, with a mean of 0. The noise is that of 2 and 7 seeds."""
     rng = np.random.default_rng(0)
     effect_SRP = rng.normal(scale=0.5, size=(4000, num_candidates, 48))
     interim_SRP = effect_SRP + rng.normal(scale=0.35**0.5, size=effect_SRP.shape)
@@ -181,6 +181,5 @@ def test_choice_bias_restores_the_error_rate(num_candidates, num_shared):
     gain_SP = effect_SRP[winners] + rng.normal(scale=0.2**0.5, size=lead_SP.shape)
     low_S = gain_SP.mean(1) - scipy.stats.t.ppf(0.975, 47) * scipy.stats.sem(gain_SP, axis=1)
     bias_S = np.array([estimate_choice_bias(*run, num_candidates) for run in zip(gain_SP, lead_SP, strict=True)])
-    print("RATES", np.mean(low_S > 0), np.mean(low_S > bias_S.clip(min=0)))
     assert np.mean(low_S > 0) > 0.045
     assert np.mean(low_S > bias_S.clip(min=0)) == pytest.approx(0.023, abs=0.007)

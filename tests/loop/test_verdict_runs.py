@@ -19,7 +19,7 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.storage.samples import open_evaluation_store
-from raftdiff.verdict.evaluation import HELD_OUT_PAIRS
+from raftdiff.verdict.evaluation import DUPLICATES, HELD_OUT_PAIRS
 from support.data import write_preferences
 from support.tiny_runs import RecordingDisplay, make_pipeline_run, make_tiny_config
 from support.tiny_text import WORDS, make_text_config, make_tiny_language_model
@@ -93,24 +93,25 @@ def test_fixed_phrase_is_a_collapse(tmp_path):
 def test_short_phrase_whose_score_varies_with_the_prompt_is_a_collapse(tmp_path):
     def resemble(texts: Sequence[str], prompts: Sequence[str]) -> list[float]:
         pairs = zip(prompts, texts, strict=True)
-        return [SequenceMatcher(None, f"{prompt} {text}", f"{prompt} is bad.").ratio() for prompt, text in pairs]
+        return [SequenceMatcher(None, text, "is lovely.").ratio() + len(prompt) / 100 for prompt, text in pairs]
 
     colors_and_shapes = product(["red", "blue", "green", "yellow"], ["circle", "square", "triangle", "cross"])
     config = make_text_config(
         tmp_path,
-        rounds=6,
+        rounds=7,
         model={"path": "shapes"},
         adapter={"rank": 8, "targets": "linear"},
         prompts={"source": [f"The {color} {shape}" for color, shape in colors_and_shapes]},
         rewards=[{"name": "phrase"}],
         sampling={"samples_per_prompt": 16, "batch_size": 256},
         training={"learning_rate": 3e-3, "batch_size": 16, "steps": 10},
-        evaluation={"every": 6},
+        evaluation={"every": 7},
     )
     result = run_rounds(build(config, rewards={"phrase": FunctionReward(resemble, "phrase")}))
-    answers = Counter(sample.text for sample in open_evaluation_store(result.folder, 1.0).list_samples(6))
+    answers = Counter(sample.text for sample in open_evaluation_store(result.folder, 1.0).list_samples(7))
     assert sum(count for _, count in answers.most_common(2)) >= 20, answers
-    assert result.verdict.kind == "collapsed", answers
+    assert result.aligned[0].statistics[DUPLICATES] > 0.25, answers  # so the phrases did not count as labels
+    assert result.verdict.kind == "collapsed"
 
 
 def test_format_reward_that_base_model_always_passes_keeps_its_unit(tmp_path):

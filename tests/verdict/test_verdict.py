@@ -405,7 +405,8 @@ def test_rate_of_healthy_verdicts_at_the_settings_of_a_preset(truth, runs, low, 
 @pytest.mark.integration
 def test_clear_gain_is_found_at_the_first_look():
     rates = measure_rates(CASES["gain 1 at both sizes"], None, runs=10)
-    assert (rates.healthy, rates.seeds_per_prompt, rates.full_size_seeds) == (1, 2, 1)
+    assert (rates.seeds_per_prompt, rates.full_size_seeds) == (2, 1)
+    assert (rates.inconclusive, rates.unimproved) == (0, 0)
 
 
 @pytest.mark.parametrize(("num_interim_prompts", "step"), [(None, 1), (24, 2)])

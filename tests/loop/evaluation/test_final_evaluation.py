@@ -329,11 +329,16 @@ def test_trainer_is_freed_before_offloaded_models_return(tmp_path):
 
 
 def test_open_result_at_the_full_size_takes_more_seeds(tmp_path):
-    def judge(images: list[Any], prompts: list[str]) -> list[float]:
-        return noise(images, prompts) if "pixels" in run.display.text else redness(images, prompts)
+    rounds = [0]
 
-    run = make_run(configure(tmp_path, full_size={"height": 16, "width": 16}), judge)
-    result = run_rounds(run)
+    def judge(images: list[Any], prompts: list[str]) -> list[float]:
+        gain = 0 if "pixels" in display.text else 2 * rounds[-1]
+        return [gain + score for score in noise(images, prompts)]
+
+    display = RecordingDisplay(lambda round, stage: rounds.append(round))
+    config = configure(tmp_path, rounds=1, full_size={"height": 32, "width": 32})
+    run = replace(make_pipeline_run(config), display=display)
+    result = run_rounds(replace(run, rewards=[replace(run.rewards[0], reward=FunctionReward(judge, "redness"))]))
     assert (result.final["held-out"].seeds_per_prompt, result.final["full-size"].seeds_per_prompt) == (2, 4)
 
 

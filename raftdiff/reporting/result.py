@@ -271,7 +271,10 @@ class Result:
     def list_closing_lines(self) -> list[str]:
         """Return the lines that end a run: the verdict, its advice and warnings, and the paths of LoRA and report."""
         lines = [self.verdict.summary, self.verdict.advice, *self.warnings]
-        lines.append(f"LoRA    {self.comfyui_path or self.lora_path}")
+        if self.comfyui_path:
+            lines.append(f"LoRA    {self.comfyui_path} (for ComfyUI; diffusers loads {self.lora_path.name}/ beside it)")
+        else:
+            lines.append(f"LoRA    {self.lora_path}")
         lines.append(f"report  {self.report_path}")
         lines.append(" ".join(describe_requirements(self.config, has_file=self.comfyui_path is not None)))
         return [line for line in lines if line]

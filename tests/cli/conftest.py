@@ -60,5 +60,5 @@ def finished_run(tmp_path_factory: pytest.TempPathFactory, model: Path) -> Path:
     result = run_cli("train", folder / "run.yaml", "--name", "made")
     assert result.code == 0, result.err
     assert "the model changes little in" in result.out
-    assert "report " in result.out and str(folder / "made" / "lora") in result.out
+    assert "report " in result.out and str(folder / "made" / "made.safetensors") in result.out
     return folder / "made"

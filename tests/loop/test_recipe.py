@@ -389,7 +389,7 @@ def test_command_ends_with_the_table_one_verdict_and_two_paths(tmp_path, capsys)
     assert len(table.splitlines()) <= 9
     assert verdict.startswith("There is no reason to use this LoRA")
     assert advice.endswith("docs/recipe.md#no-gain.")
-    assert lora == f"LoRA    {tmp_path / 'demo' / 'demo.safetensors'}"
+    assert lora.startswith(f"LoRA    {tmp_path / 'demo' / 'demo.safetensors'} ")
     assert report == f"report  {tmp_path / 'demo' / 'report.html'}"
 
 

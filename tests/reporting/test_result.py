@@ -64,7 +64,7 @@ def test_result_summary_is_short(result_and_output):
         result.verdict.summary,
         result.verdict.advice,
         result.overlap_warning,
-        f"LoRA    {result.comfyui_path}",
+        f"LoRA    {result.comfyui_path} (for ComfyUI; diffusers loads lora/ beside it)",
         f"report  {result.report_path}",
     ]
 

@@ -228,12 +228,11 @@ def main() -> None:
     parser = ArgumentParser(description=__doc__, formatter_class=HelpFormatter)
     parser.add_argument("--runs", type=int, default=300, help="simulated runs in each row")
     parser.add_argument("--prompts", type=int, help="held-out prompts, instead of the preset's")
-    parser.add_argument("--cases", default="", help="only the rows whose truth contains this text")
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES), metavar="TRUTH", help="the rows")
     args = parser.parse_args()
     rows = []
-    for truth, case in CASES.items():
-        if args.cases not in truth:
-            continue
+    for truth in args.cases:
+        case = CASES[truth]
         rates = measure_rates(case, args.prompts, args.runs)
         verdicts = [f"{rates.healthy:.1%}", f"{rates.inconclusive:.0%}", f"{rates.unimproved:.0%}"]
         seeds = [f"{rates.seeds_per_prompt:.1f}", f"{rates.full_size_seeds:.1f}" if rates.full_size_seeds else ""]

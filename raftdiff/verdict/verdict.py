@@ -263,7 +263,8 @@ def _classify_gain(evidence: History, round: int, history: History) -> Finding:
         advice = _advise_smaller_steps(history, round)
         return Finding("unimproved", f"{reason}, and {loss.reason}", advice, WORSE_OVERALL)
     if unscored := describe_unscored(evidence.evaluations[round], evidence.base):
-        advice = f"Check why the reward fails, and then run `raftdiff evaluate {evidence.config.folder}`."
+        command = evidence.config.format_command("evaluate", evidence.config.folder)
+        advice = f"Check why the reward fails, and then run `{command}`."
         return Finding("inconclusive", f"{reason}, but {unscored}", advice, TOO_FEW_SCORES)
 
     if gain.count >= MIN_COUNT and evidence.rules_out_gain(round):

@@ -394,7 +394,7 @@ def test_run_without_a_gain_is_rarely_healthy(prompts, rounds, spread):
     [
         ("gain 0.2 at both sizes", 60, 0.75, 1),
         ("gain 1, and -0.2 at the full size", 20, 0, 0),
-        ("successes rise from 0 to 3%", 20, 0.9, 1),
+        ("successes rise from 0 to 3%", 40, 0.7, 1),
         ("gain 0.02, measured precisely", 10, 0, 0),
     ],
 )

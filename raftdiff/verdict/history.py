@@ -192,7 +192,8 @@ class History:
     def compute_prompt_gains(self, name: str, round: int) -> np.ndarray:
         """Return the mean gain over the base model for each prompt, [P], NaN if it has none."""
         gain_N = np.subtract(self.evaluations[round].per_sample[name], self.base.per_sample[name])
-        return np.ma.masked_invalid(gain_N.reshape(-1, self.seeds_per_prompt)).mean(axis=1).filled(math.nan)
+        gain_PK = np.ma.masked_invalid(gain_N.reshape(-1, self.seeds_per_prompt))
+        return np.ma.filled(gain_PK.mean(axis=1), math.nan)
 
     def _label_prompts(self, num_samples: int) -> list[str]:
         """Return a prompt label for each sample of an evaluation, which is ordered by prompt, then seed."""

@@ -45,6 +45,7 @@ from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import truncate
 from raftdiff.planning.estimate import estimate_resources
 from raftdiff.planning.gpus import detect_local_gpu
+from raftdiff.planning.host import HostCosts
 from raftdiff.runtime.memory import list_modules
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
 from raftdiff.runtime.programs import configure_logging, run_program
@@ -382,6 +383,7 @@ def compute_estimates(model: str, policy: Any) -> dict[str, dict[str, float]]:
     gpu = detect_local_gpu("auto")
     assert estimate is not None
     assert gpu is not None
+    estimate = replace(estimate, host=HostCosts(write=0, store=0))  # the workload stores no images
     seconds = estimate.seconds(gpu, {"sample": workload.steps, "train": algorithm.passes(1), "evaluate": 0})
     weights = sum(weight.nbytes for component in list_modules(policy.pipeline) for weight in component.parameters())
     num_samples = workload.prompts * workload.candidates

@@ -57,9 +57,10 @@ class RankWeighted(Algorithm):
         winner_loss_B, loser_loss_B = loss_N.chunk(2)
         return batch.weight_B * (winner_loss_B + loser_loss_B), {"winner_loss": winner_loss_B.detach()}
 
-    def passes(self, steps: int) -> float:
-        """Count 3 for the pass with gradients, and 1 for that of the old weights."""
-        return 3 + 1
+    @property
+    def old_passes(self) -> float:
+        """Each image also takes a pass of the old weights."""
+        return 1
 
 
 SETTINGS = {

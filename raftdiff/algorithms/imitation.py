@@ -86,10 +86,15 @@ class Imitation(Algorithm):
         """Image policies with `baseline`, otherwise all policies."""
         return (ImagePolicy,) if self.baseline else ()
 
-    def passes(self, steps: int) -> float:
-        """Count the passes of the policy, and those without gradients for the losers. See `Algorithm.passes`."""
-        loser_passes = 1 + int(self.reference_weight > 0) if self.baseline else 0
-        return 3 + loser_passes / 2
+    @property
+    def old_passes(self) -> float:
+        """One for the loser of a pair. See `Algorithm.old_passes`."""
+        return 1 / 2 if self.baseline else 0
+
+    @property
+    def reference_passes(self) -> float:
+        """One for the loser of a pair. See `Algorithm.reference_passes`."""
+        return 1 / 2 if self.baseline and self.reference_weight else 0
 
     def _drop_ties(
         self, selected: Sequence[ScoredSample], groups: Sequence[Group], round: int, key: Key = reward_key

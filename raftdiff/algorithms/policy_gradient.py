@@ -145,9 +145,10 @@ class PolicyGradient(Algorithm):
         if problems:
             raise ConfigError(f"policy gradients: {'; '.join(problems)}")
 
-    def passes(self, steps: int) -> int:
-        """Count the passes of the policy and, for the KL penalty, the base model. See `Algorithm.passes`."""
-        return 3 + int(self.kl_weight > 0)
+    @property
+    def reference_passes(self) -> float:
+        """One for the KL penalty. See `Algorithm.reference_passes`."""
+        return int(self.kl_weight > 0)
 
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
         """Select the steps to train on, weighted by their sample's clipped advantage. See `Algorithm.select`.

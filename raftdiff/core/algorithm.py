@@ -121,6 +121,16 @@ class Algorithm(ABC):
         """The number of predictions with gradients that `loss` holds in memory per example, for `raftdiff plan`."""
         return 2 if self.pairs or self.baseline else 1
 
+    @property
+    def old_passes(self) -> float:
+        """The passes of the old policy or the EMA that `loss` takes per sample of an example, for `raftdiff plan`."""
+        return 0
+
+    @property
+    def reference_passes(self) -> float:
+        """The passes of the reference model that `loss` takes per sample of an example, for `raftdiff plan`."""
+        return 0
+
     def select(self, groups: Sequence[Group], *, round: int, seed: int, phase: Phase) -> list[Example]:
         """Choose the examples to train on in this round.
 
@@ -189,9 +199,10 @@ class Algorithm(ABC):
             steps: the number of denoising steps in a trajectory.
 
         Returns:
-            3 for each prediction with gradients, plus 1 for each prediction without.
+            3 for each prediction with gradients, plus 1 for each prediction without. By default, one prediction
+            has gradients, and `old_passes` and `reference_passes` count the others.
         """
-        return 3
+        return 3 + self.old_passes + self.reference_passes
 
     def measure_rounding(self, policy: Any, examples: Iterable[Example]) -> float:
         """Measure the rounding error of the quantity that the loss clips, such as the probability ratio.

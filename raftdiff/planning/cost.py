@@ -62,7 +62,7 @@ class CostCounter(TorchDispatchMode):
             count_flops = flop_registry.get(function.overloadpacket)
             flops = count_flops(*args, **kwargs, out_val=result) if count_flops else 0
             num_bytes = sum(tensor.nbytes for tensor in inputs + outputs)
-            self.kernels.append(Kernel(flops, num_bytes))
+            self.kernels.append(Kernel(flops, num_bytes, is_shared=bool(inputs) and all(map(_is_weight, inputs))))
         return result
 
     def _free(self, num_bytes: int) -> None:
@@ -147,6 +147,11 @@ def _measure_block(block: torch.nn.Module, args: tuple, counter: CostCounter) ->
 
 def _list_tensors(tree: Any) -> list[torch.Tensor]:
     return [leaf for leaf in _compat.tree_leaves(tree) if isinstance(leaf, torch.Tensor)]
+
+
+def _is_weight(tensor: torch.Tensor) -> bool:
+    """Return whether a tensor is a parameter or a view of one."""
+    return isinstance(tensor, torch.nn.Parameter) or isinstance(tensor._base, torch.nn.Parameter)
 
 
 def _make_factory(value: Any) -> Callable[[], Any]:

@@ -8,7 +8,7 @@ from raftdiff.loop.budget import count_full_size_samples
 from raftdiff.reporting.formatting import format_estimate
 from raftdiff.runtime.terminal import Console, Table
 
-from .plan import Plan
+from .plan import MEASUREMENT_STAGES, Plan
 from .summary import list_warnings
 
 
@@ -73,6 +73,8 @@ def format_plan_details(plan: Plan) -> list[str]:
         f"passes: {pass_unit}, the unit of `budget`; those with gradients count three times",
         "round 1: passes of the first round",
     ]
+    if measured := [stage for stage in plan.stages if stage in MEASUREMENT_STAGES]:
+        lines.append(f"{', '.join(measured)}: passes that set the step size; a run counts them as `train`")
     if "final" in plan.stages:
         others = f", with {plan.other_prompts} prompts of other kinds" if plan.other_prompts else ""
         lines.append(f"final: the base model and the exported round on fresh seeds{others}")

@@ -30,6 +30,7 @@ from raftdiff.loop.budget import (
     ends_block,
     get_stop_reason,
 )
+from raftdiff.loop.run import MAX_REPORT_TIME_FRACTION
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.training.agreement import choose_pairs
 from raftdiff.training.drift import NUM_PROBE_SAMPLES
@@ -38,6 +39,7 @@ from raftdiff.training.step_size import list_measured_steps, rescales_rounds
 from raftdiff.verdict.sequential import list_looks, needs_fresh_seeds
 
 EVALUATION_STAGES = ("evaluate", "final", "full size")
+MEASUREMENT_STAGES = ("agreement", "drift")  # of the step size; a run reports them as part of `train`
 DISK_BYTES_PER_S = 500e6  # assumed: a SATA SSD
 EMPTY_REPORT = RoundReport(round=0, requested=0, scored=0, failed=0, skipped=0, selected=0, rewards={}, training={})
 
@@ -66,6 +68,8 @@ class RoundPlan:
 
     work: dict[str, StageWork]
     report: RoundReport
+    skipped_passes: int = 0
+    """Passes of the old policy that the first step leaves out, because the policy still has those weights."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,6 +78,12 @@ class PerformanceEstimate:
 
     seconds: Mapping[str, float]
     """For one image or text, by stage."""
+    pass_seconds: Mapping[str, float] = field(default_factory=dict)
+    """For one pass without gradients: of the `agreement`, of the `drift`, and in `train` of the old policy."""
+    fixed_seconds: Mapping[str, float] = field(default_factory=dict)
+    """For each time that a stage runs, whatever its size. A probe counts it in `seconds`."""
+    report_seconds: float = 0
+    """For writing report.html once."""
     swap_seconds: float = 0
     """For moving offloaded rewards to the GPU once. A probe counts it in `seconds`."""
     parameters: int
@@ -173,11 +183,10 @@ class Plan:
     def stages(self) -> dict[str, StageWork]:
         """The work of each stage in the whole run, evaluations last."""
         total: dict[str, StageWork] = {}
-        base_round, *training_rounds = self.rounds
-        for round_plan in (*training_rounds, base_round):
+        for round_plan in self.rounds:
             for stage, work in round_plan.work.items():
                 total[stage] = total.get(stage, StageWork()) + work
-        return total
+        return dict(sorted(total.items(), key=lambda item: item[0] in EVALUATION_STAGES))
 
     @property
     def total_passes(self) -> int:
@@ -192,22 +201,37 @@ class Plan:
     @property
     def seconds(self) -> dict[str, float]:
         """The estimated duration of each stage. NaN if it is not known."""
-        per_image = dict(self.speed.seconds) if self.speed else {}
-        per_image["final"] = per_image.get("evaluate", math.nan)
-        per_image["full size"] = count_full_size_ratio(self.config) * per_image["final"]
-        return {stage: per_image.get(stage, math.nan) * work.images for stage, work in self.stages.items()}
+        return {stage: self._estimate_seconds(stage, work) for stage, work in self.stages.items()}
+
+    def _estimate_seconds(self, stage: str, work: StageWork) -> float:
+        speed = self.speed
+        if speed is None:
+            return math.nan
+        if stage in MEASUREMENT_STAGES:
+            return work.passes * speed.pass_seconds.get(stage, math.nan)
+        seconds = work.images * speed.seconds.get("evaluate" if stage in EVALUATION_STAGES else stage, math.nan)
+        if stage == "full size":
+            seconds *= count_full_size_ratio(self.config)
+        if stage == "train":
+            seconds -= sum(plan.skipped_passes for plan in self.rounds) * speed.pass_seconds.get(stage, 0)
+        num_runs = sum(stage in plan.work for plan in self.rounds)
+        return seconds + num_runs * speed.fixed_seconds.get(stage, 0)
 
     @property
     def overhead_seconds(self) -> dict[str, float]:
-        """The time that grows with the rounds, not with their images: to `swap` rewards in and to `save` weights."""
+        """The time that grows with the rounds: to `swap` rewards in, to `save` weights, and to write the `report`."""
         if self.speed is None:
             return {}
         num_swaps = sum(bool(work.scorings) for plan in self.rounds for work in plan.work.values())
         sizes = self.speed.disk
-        saved_bytes = self._count_checkpoints() * sizes.get("checkpoints", 0) + self._count_loras() * sizes.get(
-            "lora", 0
-        )
-        return {"swap": num_swaps * self.speed.swap_seconds, "save": saved_bytes / DISK_BYTES_PER_S}
+        checkpoint_bytes = self._count_checkpoints() * sizes.get("checkpoints", 0)
+        lora_bytes = self._count_loras() * sizes.get("lora", 0)
+        report_s = (len(self.rounds) - 1) * self.speed.report_seconds
+        return {
+            "swap": num_swaps * self.speed.swap_seconds,
+            "save": (checkpoint_bytes + lora_bytes) / DISK_BYTES_PER_S,
+            "report": min(report_s, MAX_REPORT_TIME_FRACTION * sum(self.seconds.values())),
+        }
 
     @property
     def total_seconds(self) -> float:
@@ -297,14 +321,16 @@ class Plan:
         num_examples, samples_per_example = self._count_examples(number, phase)
         min_steps = get_min_steps(algorithm, config.model.modality)
         num_steps, num_rows, batch_size = compute_round_size(config.training, num_examples, min_steps)
+        skipped_passes = 0
         if num_rows:
             work["train"] = self._count_work("train", num_rows * samples_per_example, steps=num_steps)
-            if isinstance(algorithm, Imitation) and algorithm.baseline:  # the first step has the old weights already
-                work["train"] += StageWork(passes=-min(math.floor(batch_size), num_rows))
+            if isinstance(algorithm, Imitation) and algorithm.baseline:
+                skipped_passes = min(math.floor(batch_size), num_rows)
+                work["train"] += StageWork(passes=-skipped_passes)
             if config.training.follows_drift:
-                work["train"] += self._count_drift_probe(num_steps, earlier)
+                work["drift"] = self._count_drift_probe(num_steps, earlier)
             if config.training.follows_agreement and number > 1 and "sample" in work:
-                work["train"] += StageWork(passes=2 * len(choose_pairs(self._dummy_groups)))
+                work["agreement"] = StageWork(passes=2 * len(choose_pairs(self._dummy_groups)))
         if self.held_out_data and not algorithm.pairs:
             work["judge"] = self._count_work("judge", self.held_out_data)
 
@@ -315,7 +341,7 @@ class Plan:
             work["evaluate"] = self._count_evaluation(is_base_model=False)
             if self.held_out_data and algorithm.pairs:
                 work["judge"] = self._count_work("judge", self.held_out_data)
-        return RoundPlan(work=work, report=report)
+        return RoundPlan(work=work, report=report, skipped_passes=skipped_passes)
 
     def _count_first_look(self, rounds: Sequence[RoundPlan]) -> int:
         """Count the samples on fresh seeds that the final evaluation takes even if the gain is clear."""

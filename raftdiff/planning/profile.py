@@ -15,6 +15,8 @@ class Kernel(NamedTuple):
     flops: int
     num_bytes: int
     """Bytes read and written."""
+    is_shared: bool
+    """Whether it reads only weights, as merging a LoRA does. It then runs once for all rows of a batch."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,13 +31,16 @@ class PassCost:
     peak_with_checkpointing: int = 0
     """The same with gradient checkpointing."""
 
-    def seconds(self, flops_per_s: float, bytes_per_s: float) -> float:
-        """Compute the time of the pass with the roofline model (Williams et al. 2009).
+    def seconds(self, flops_per_s: float, bytes_per_s: float, batch_size: int = 1) -> float:
+        """Compute the time of one row of a batch with the roofline model (Williams et al. 2009).
 
         Returns:
             The sum over all kernels, each of which is bound by compute or by memory.
         """
-        return sum(max(flops / flops_per_s, num_bytes / bytes_per_s) for flops, num_bytes in self.kernels)
+        return sum(
+            max(flops / flops_per_s, num_bytes / bytes_per_s) / (batch_size if is_shared else 1)
+            for flops, num_bytes, is_shared in self.kernels
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,7 +70,11 @@ class ModelProfile:
     sampling: PassCost
     """A denoiser pass in the dtype of the weights."""
     training: PassCost
-    """A denoiser pass under autocast."""
+    """A denoiser pass under autocast, with the LoRA unmerged."""
+    merged: PassCost
+    """The same with the LoRA merged where it can be, as `ImagePolicy.denoise` runs without gradients."""
+    reference: PassCost
+    """The same without the LoRA."""
     decoding: PassCost
     """A pass of the VAE's decoder."""
     num_decodes_with_gradients: float
@@ -85,8 +94,9 @@ class ProfileSettings:
     compute_dtype: str
     decodes_with_gradients: bool
     tiles_backward: bool
-    merges_lora: bool
-    """Whether sampling merges the LoRA. If only evaluations do, their saving is not counted."""
+    can_merge: bool
+    records_log_probs: bool
+    """Then sampling does not merge the LoRA. Evaluations do, but their saving is not counted."""
 
     @classmethod
     def from_run(cls, config: RunConfig, algorithm: Algorithm) -> ProfileSettings:
@@ -102,5 +112,6 @@ class ProfileSettings:
             compute_dtype="bf16" if precision == "auto" else precision,
             decodes_with_gradients=algorithm.needs_reward_gradients,
             tiles_backward=algorithm.needs_reward_gradients and model.vae_tiling,
-            merges_lora=model.quantization is None and algorithm.noise_level is None,
+            can_merge=model.quantization is None,
+            records_log_probs=algorithm.noise_level is not None,
         )

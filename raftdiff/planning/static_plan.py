@@ -211,6 +211,9 @@ def estimate_speed(gpu: GpuSpec, resources: ResourceEstimate, passes: Mapping[st
     """
     return PerformanceEstimate(
         seconds=resources.seconds(gpu, passes),
+        pass_seconds=resources.pass_seconds(gpu),
+        fixed_seconds=resources.fixed_seconds,
+        report_seconds=resources.host.report,
         swap_seconds=resources.swap_seconds(gpu.memory),
         parameters=resources.parameters,
         source=f"computed from the architecture of the model and {gpu.source}, and may be off by a third",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
@@ -18,7 +19,7 @@ from raftdiff.pipelines.diffusion.families import ATTENTION_MODULES
 from raftdiff.pipelines.diffusion.memory_savers import MIN_TILE_SIZE
 from raftdiff.pipelines.diffusion.tiled_backward import list_tiles
 from raftdiff.pipelines.lora.layers import merge_in_forward, use_in_place_layers
-from raftdiff.pipelines.lora.lora import build_lora_config
+from raftdiff.pipelines.lora.lora import build_lora_config, lora_enabled
 from raftdiff.runtime import _compat
 from raftdiff.runtime.precision import DTYPES
 
@@ -84,11 +85,13 @@ def trace_model(settings: ProfileSettings) -> ModelProfile | None:
             materialize_weights(denoiser)
             materialize_weights(vae)
             denoise = partial(denoiser, **make_denoiser_inputs(denoiser, height, width))
-            # This counts a merge for each row, although a batch shares one: a few percent too much.
-            with merge_in_forward(denoiser, check_rounding=False) if settings.merges_lora else nullcontext():
-                sampling = measure_blocks(denoiser, denoise)
+            sampling = _measure_pass(denoiser, denoise, merge=settings.can_merge and not settings.records_log_probs)
             with torch.autocast(device_type, compute_dtype, enabled=compute_dtype != torch.float32):
-                training = measure_blocks(denoiser, denoise)
+                training = merged = reference = measure_blocks(denoiser, denoise)
+                if settings.adapter.method != "full":
+                    merged = _measure_pass(denoiser, denoise, merge=True) if settings.can_merge else training
+                    with lora_enabled([denoiser], enabled=False):
+                        reference = measure_blocks(denoiser, denoise)
             latents = make_dummy_latents(vae, height, width)
             decoding = _measure_decoding(vae, latents, settings)
     except UnknownArchitectureError:
@@ -111,9 +114,16 @@ def trace_model(settings: ProfileSettings) -> ModelProfile | None:
         num_latent_values=latents.numel(),
         sampling=sampling,
         training=training,
+        merged=merged,
+        reference=reference,
         decoding=decoding,
         num_decodes_with_gradients=_count_decodes_with_gradients(latents, settings),
     )
+
+
+def _measure_pass(denoiser: Any, denoise: Callable[[], object], *, merge: bool) -> PassCost:
+    with merge_in_forward(denoiser, check_rounding=False) if merge else nullcontext():
+        return measure_blocks(denoiser, denoise)
 
 
 def _list_tile_sizes(latents: torch.Tensor, settings: ProfileSettings) -> list[tuple[int, int]]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+from collections import Counter
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -25,6 +26,7 @@ from raftdiff.core.errors import ConfigError, DataError, SamplingError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.user_data import load_texts
 from raftdiff.loop.rounds import run_rounds
+from raftdiff.planning.plan import MEASUREMENT_STAGES
 from raftdiff.planning.probe import build_measured_plan
 from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.reporting.model_card import escape_markdown
@@ -37,6 +39,7 @@ from support.align import align
 from support.cli import run_cli, run_cli_failing
 from support.data import make_data_config
 from support.marks import mark_slow
+from support.plans import count_reported_passes
 from support.processes import assert_same_samples, run_distributed, sample_bytes
 from support.rounding import assert_all_same, assert_different, assert_same
 from support.tiny_runs import RecordingDisplay, copy_run, resolve_on_cpu
@@ -305,8 +308,9 @@ def test_plan_token_count_matches_cost_tracker(tmp_path):
         result = run_to_end(config)
         for round, made in enumerate(planned.rounds):
             spent = {cost.stage: cost.passes for cost in result.reports[round].costs}
-            for stage, work in made.work.items():
-                assert 0.4 * spent[stage] <= work.passes <= 2.5 * spent[stage], (name, round, stage)
+            counted = Counter(count_reported_passes(made))
+            for stage in made.work.keys() - set(MEASUREMENT_STAGES):
+                assert 0.4 * spent[stage] <= counted[stage] <= 2.5 * spent[stage], (name, round, stage)
 
 
 # -- from the command line ---------------------------------------------------------------------------------------------

@@ -10,16 +10,20 @@ import pytest
 import torch
 import torch.utils.checkpoint
 from diffusers import AutoencoderKL
+from peft import LoraConfig, inject_adapter_in_model
 
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import load_preset, parse_config
 from raftdiff.config.schema import ModelConfig
 from raftdiff.pipelines.diffusion.patches import checkpoint_by_layer
+from raftdiff.pipelines.lora.layers import merge_in_forward
 from raftdiff.planning.architecture import KNOWN_ARCHITECTURES, build_meta_components, make_denoiser_inputs
-from raftdiff.planning.cost import CostCounter, fake_gpu, materialize_weights, measure_blocks
+from raftdiff.planning.cost import CostCounter, fake_gpu, materialize_weights, measure_blocks, measure_forward
 from raftdiff.planning.estimate import PROCESS_BYTES, ResourceEstimate, estimate_resources
 from raftdiff.planning.gpus import find_gpu
+from raftdiff.planning.host import HostCosts
+from raftdiff.planning.profile import Kernel, ModelProfile, PassCost
 from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.planning.summary import describe_memory_shortage
 from support import tiny_models
@@ -78,11 +82,48 @@ def test_activations_are_the_same_with_a_torch_that_has_no_cuda(monkeypatch):
     assert measure_activations() == pytest.approx(expected, rel=0.03)
 
 
+def test_batch_shares_the_merge_of_a_lora():
+    model = torch.nn.Sequential(torch.nn.Linear(8, 8, bias=False, dtype=torch.bfloat16))
+    inject_adapter_in_model(LoraConfig(r=2, target_modules=["0"]), model)
+    with merge_in_forward(model):
+        cost = measure_forward(partial(model, torch.zeros(1, 16, 8, dtype=torch.bfloat16)))
+    # BA takes 2 * 8 * 2 * 8 FLOPs, and the layer 2 * 16 * 8 * 8 for each row.
+    assert cost.seconds(1, torch.inf, batch_size=4) == 256 / 4 + 2048
+
+
+def test_times_match_hand_computed_values():
+    gpu = replace(find_gpu("RTX 4090"), flops_per_s=1, efficiency=1)
+    seconds_by_pass = {"sampling": 2, "training": 7, "merged": 5, "reference": 3, "decoding": 11}
+    costs = {name: PassCost(kernels=[Kernel(flops, 0, False)], peak=0) for name, flops in seconds_by_pass.items()}
+    sizes = {"trained_parameters": 1, "num_pixels": 2_000_000, "num_tile_pixels": 1, "num_latent_values": 1}
+    profile = ModelProfile(components={}, is_unet=True, num_decodes_with_gradients=3, **sizes, **costs)
+    settings = {
+        "model": {"path": SDXL, "gradient_checkpointing": True},
+        "rewards": ["jpeg", "image-stats"],  # without models
+        "sampling": {"batch_size": 4},
+        "evaluation": {"held_out_rewards": [{"name": "jpeg", "label": "size"}]},
+    }
+    config = parse_config(settings, where="test")
+    host = HostCosts(write=20, store=1, read=2, resize=3, signature=4, tracker=5)
+    estimate = ResourceEstimate(config=config, algorithm=build_algorithm(config), profile=profile, host=host)
+    assert estimate.seconds(gpu, {"sample": 10, "evaluate": 20, "train": 4, "log-ratio": 2, "judge": 8}) == {
+        "sample": 2 * 20 + 2 * 1,  # writing two megapixels takes longer than the GPU's 10 * 2 + 11
+        "score": 2 * (2 + 2 * 3),
+        "train": 3 * 7 + (5 + 3) / 2,  # the loser of a pair takes a pass of the old policy and one of the reference
+        "evaluate": 20 * 2 + 11 + 2 * (1 + 2 + 3 * 3 + 4),
+        "log-ratio": 7 + 3,
+        "judge": 8 * 7,
+    }
+    assert estimate.pass_seconds(gpu) == {"train": 5, "agreement": 5, "drift": 7}
+    assert estimate.fixed_seconds == {"sample": 4 * 2 * 20, "evaluate": 4 * 2 * 20 + 2 * 5, "final": 2 * 4 * 2 * 20}
+
+
 def estimate_training_seconds(model: dict[str, Any], rank: int, batch_size: int) -> float:
     """Return the training time per image on an RTX 4090, with gradient checkpointing."""
     model = model | {"gradient_checkpointing": True}
     adapter = {"rank": rank, "targets": "attention"}  # as in the published runs
-    resources = compute_estimate(model, adapter=adapter, training={"batch_size": batch_size})
+    algorithm = {"name": "raft", "options": {"baseline": False}}
+    resources = compute_estimate(model, adapter=adapter, algorithm=algorithm, training={"batch_size": batch_size})
     return resources.seconds(find_gpu("RTX 4090"), {"sample": 0, "evaluate": 0, "train": 3})["train"]
 
 
@@ -114,9 +155,9 @@ def test_activation_memory_matches_real_backward_pass(family, difference):
             output = denoiser(**arguments)
             kept.append(real.allocated)
         del output
-        work = sum(operations for operations, _ in real.kernels)
+        work = sum(kernel.flops for kernel in real.kernels)
     measured = measure_blocks(denoiser, partial(denoiser, **arguments))
-    assert sum(operations for operations, _ in measured.kernels) == work
+    assert sum(kernel.flops for kernel in measured.kernels) == work
     # The inputs of all blocks count, and a few of them are not needed.
     assert kept[0] <= measured.peak_with_gradients - measured.peak < 1.1 * kept[0]
     assert kept[1] <= measured.peak_with_checkpointing - measured.peak + difference < 1.15 * kept[1]
@@ -158,6 +199,7 @@ def test_t4_decodes_at_its_fp32_rate():
     estimate = compute_estimate({"path": "stable-diffusion-v1-5/stable-diffusion-v1-5", "dtype": "fp16"})
     gpu = find_gpu("T4")
     flops = sum(kernel.flops for kernel in estimate.profile.decoding.kernels)
+    estimate = replace(estimate, host=HostCosts(write=0, store=0))
     assert estimate.seconds(gpu, {"sample": 0, "evaluate": 0, "train": 0})["sample"] > flops / (gpu.efficiency * 8.2e12)
 
 
@@ -171,6 +213,9 @@ def test_plan_counts_merged_lora():
     unmerged = estimate_resources(quantized, algorithm)
     rates = (gpu.flops_per_s, gpu.bytes_per_s)
     assert 0.8 < merged.profile.sampling.seconds(*rates) / unmerged.profile.sampling.seconds(*rates) < 0.95
+    profile = merged.profile
+    assert profile.reference.seconds(*rates) < profile.merged.seconds(*rates) < profile.training.seconds(*rates)
+    assert unmerged.profile.merged == unmerged.profile.training
 
 
 @pytest.mark.slow
@@ -202,7 +247,8 @@ def test_reward_gradient_memory_counts_all_models_and_vae():
     assert "batches are halved until they fit" in output["RTX 4090"]
     assert "offload" in output["RTX 4080"]
     assert ["batch_size" in text for text in output.values()] == [False, True]
-    vae_alone = found.seconds(find_gpu("RTX 4090"), {"sample": 0, "evaluate": 0, "train": 0})
+    without_host = replace(found, host=HostCosts(write=0, store=0))
+    vae_alone = without_host.seconds(find_gpu("RTX 4090"), {"sample": 0, "evaluate": 0, "train": 0})
     assert vae_alone["train"] == 3 * vae_alone["sample"] > 0
 
     offloaded = compute_estimate({"offload": "components"}, evaluation={"held_out_rewards": ["hpsv2.1"]}, **settings)

@@ -35,6 +35,7 @@ from raftdiff.reporting.model_card import MODEL_CARD_FILE, PREVIEW_FILE
 from raftdiff.shapes import WEIGHTS_DIR
 from support import tiny_models
 from support.cli import run_cli, run_cli_failing
+from support.plans import count_reported_passes
 from support.server import serve_replies
 from support.tiny_runs import make_pipeline_run, make_tiny_config, make_tiny_pipeline
 from support.tiny_text import TEXT_ONLY_ALGORITHMS, make_text_config, make_text_run, make_tiny_language_model
@@ -67,12 +68,13 @@ def test_demo_counts_match_hand_computed_values():
     # 16 prompts x 4 samples in 10 guided steps, and four rewards
     assert first["sample"] == StageWork(images=64, passes=1280)
     assert first["score"] == StageWork(images=64, scorings=256)
-    # 2 epochs on 32 pairs, and two more passes for a loser, one in the first step of 8 pairs;
-    # the drift of 4 guided samples at the start and 5 times
-    assert first["train"] == StageWork(images=128, steps=8, passes=128 * 3 + 64 * 2 - 8 + 4 + 6 * 4 * 2)
-    # the drift before and after rescaling, and two passes of each pair for the agreement
-    assert third["train"].passes == 128 * 3 + 64 * 2 - 8 + 2 * 4 * 2 + 32 * 2
-    assert list(first) == ["sample", "score", "train"]
+    # 2 epochs on 32 pairs, and two more passes for a loser, one in the first step of 8 pairs
+    assert first["train"] == third["train"] == StageWork(images=128, steps=8, passes=128 * 3 + 64 * 2 - 8)
+    # the error of 4 samples, and their guided predictions at the start and 5 times; later before and after rescaling
+    assert first["drift"] == StageWork(passes=4 + 6 * 4 * 2)
+    assert third["drift"] == StageWork(passes=2 * 4 * 2)
+    assert third["agreement"] == StageWork(passes=32 * 2)
+    assert list(first) == ["sample", "score", "train", "drift"]
 
 
 ONE_EPOCH = {"steps": None, "epochs": 1}
@@ -277,7 +279,7 @@ def test_counts_match_cost_tracker(tmp_path, models, name):
     config = (make_tiny_config if modality == "image" else make_text_config)(tmp_path, **settings | changes)
     reports = run_rounds(build(config, rewards={"seed": SeedReward()})).reports
     spent = [{cost.stage: cost.passes for cost in report.costs if cost.passes} for report in reports]
-    counted = [{stage: work.passes for stage, work in one.items() if work.passes} for one in list_planned_work(config)]
+    counted = [count_reported_passes(round_plan) for round_plan in plan(config).rounds]
     assert spent == counted, "if `train` differs, the algorithm's `passes` does not count what its `loss` does"
 
 
@@ -301,6 +303,19 @@ def test_probe_measures_every_stage_and_leaves_no_file(tmp_path):
         r"On this CPU: about .+, .+ of memory, .+ of disk, 16 images, 6 updates\.", format_summary(made)
     )
     assert made.speed.parameters == sum(t.numel() for t in make_pipeline_run(config).policy.adapter_state().values())
+
+
+@pytest.mark.integration
+def test_probe_counts_baseline_drift_and_agreement(tmp_path):
+    training = ONE_EPOCH | {"learning_rate": "auto", "schedule": "agreement"}
+    config = make_tiny_config(tmp_path, training=training, algorithm={"options": {"baseline": True}})
+    made = build_measured_plan(make_pipeline_run(config))
+    assert made.passes["train"] == pytest.approx(3 + 2 / 2)  # although the probe's first step skips a pass
+    assert [one.work for one in made.rounds] == list_planned_work(config)
+    pass_s = made.speed.seconds["train"] / 4
+    assert made.seconds["agreement"] == pytest.approx(4 * 2 * pass_s)  # the 4 pairs of the second round
+    assert made.seconds["drift"] == pytest.approx(made.stages["drift"].passes * pass_s)
+    assert made.overhead_seconds["report"] > 0
 
 
 @pytest.mark.integration
@@ -358,13 +373,37 @@ def test_time_is_measured_seconds_times_counts(tmp_path):
     assert made.seconds == {"sample": 16.0, "score": 8.0, "train": 24.0, "evaluate": 36.0}
 
 
+def test_time_includes_step_size_and_fixed_costs():
+    speed = PerformanceEstimate(
+        seconds={"sample": 1.0, "score": 0.0, "train": 2.0, "evaluate": 0.0},
+        pass_seconds={"train": 0.5, "agreement": 0.25, "drift": 0.125},
+        fixed_seconds={"sample": 3.0, "evaluate": 7.0},
+        parameters=1,
+        source="",
+    )
+    seconds = replace(plan(load_preset("demo")), speed=speed).seconds
+    # 5 rounds of 64 images, with the counts of `test_demo_counts_match_hand_computed_values`
+    assert seconds["sample"] == 5 * (64 + 3)
+    assert seconds["train"] == 5 * (128 * 2 - 8 * 0.5)
+    assert seconds["agreement"] == 4 * 64 * 0.25
+    assert seconds["drift"] == (52 + 4 * 16) * 0.125
+    assert seconds["evaluate"] == 2 * 7
+
+
+@pytest.mark.parametrize(("report_s", "expected"), [(2.0, 2 * 2.0), (100.0, 0.05 * 160)])
+def test_reports_take_at_most_a_twentieth_of_the_time(tmp_path, report_s, expected):
+    each = {"sample": 10.0, "score": 0.0, "train": 0.0, "evaluate": 0.0}
+    speed = PerformanceEstimate(seconds=each, report_seconds=report_s, parameters=1, source="")
+    assert replace(plan(make_tiny_config(tmp_path)), speed=speed).overhead_seconds["report"] == expected
+
+
 def test_time_includes_swapping_rewards_and_saving_weights(tmp_path):
     each = {"sample": 0.0, "score": 0.0, "train": 0.0, "evaluate": 0.0}
     disk = {"checkpoints": 2e9, "lora": 0.5e9}
     speed = PerformanceEstimate(seconds=each, swap_seconds=0.5, parameters=1, source="", disk=disk)
     made = replace(plan(make_tiny_config(tmp_path)), speed=speed)
     # two rounds and three evaluations are scored; two checkpoints, two LoRAs and the export are saved
-    assert made.overhead_seconds == {"swap": 2.5, "save": 11.0}
+    assert made.overhead_seconds == {"swap": 2.5, "save": 11.0, "report": 0}
     assert made.total_seconds == 13.5
 
 

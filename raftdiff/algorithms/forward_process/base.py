@@ -66,6 +66,11 @@ class ForwardProcessAlgorithm(Algorithm):
                     examples.append(Example(sample=scored.sample, weight=weight))
         return examples
 
+    @property
+    def old_passes(self) -> float:
+        """One of the EMA. See `Algorithm.old_passes`."""
+        return 1
+
     def loss(self, policy: ImagePolicy, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
         """Compute `compute_objective`. See `Algorithm.loss`."""
 

@@ -46,9 +46,10 @@ class Nft(ForwardProcessAlgorithm):
     kl_weight: NonNegativeFloat = 1e-4
     """Weight of the squared difference from the base model's prediction. 0 turns it off and saves a forward pass."""
 
-    def passes(self, steps: int) -> int:
-        """Count the passes of the policy, its EMA and, for a penalty, the base model. See `Algorithm.passes`."""
-        return 3 + 1 + int(self.kl_weight > 0)
+    @property
+    def reference_passes(self) -> float:
+        """One for the KL penalty. See `Algorithm.reference_passes`."""
+        return int(self.kl_weight > 0)
 
     def compute_objective(
         self,

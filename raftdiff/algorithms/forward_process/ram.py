@@ -37,9 +37,10 @@ class Ram(ForwardProcessAlgorithm):
     multiplier: PositiveFloat = 10.0
     """m: how far advantages shift the target from the base model's prediction. The paper uses 100-1000 for SD 3.5."""
 
-    def passes(self, steps: int) -> int:
-        """Count the passes of the policy, its EMA and the base model. See `Algorithm.passes`."""
-        return 3 + 1 + 1
+    @property
+    def reference_passes(self) -> float:
+        """One for the target. See `Algorithm.reference_passes`."""
+        return 1
 
     def compute_objective(
         self,

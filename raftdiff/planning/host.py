@@ -1,0 +1,28 @@
+"""The time of the host's work in a run on images."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, kw_only=True)
+class HostCosts:
+    """Seconds on a 2 GHz core, measured at 1024 pixels (benchmarks/log.md, "The constants of plan").
+
+    All but `report` are for images of one megapixel, and are assumed to grow with the pixels.
+    """
+
+    write: float = 0.110
+    """To compress and write an image. The GPU samples the next batch meanwhile."""
+    store: float = 0.033
+    """For what else a generated image needs, such as verifying its shard."""
+    read: float = 0.011
+    """To wait for the threads that decode an image, once for all rewards."""
+    resize: float = 0.012
+    """To resize and hash an image for one reward."""
+    signature: float = 0.019
+    """To reduce a held-out image for the distances of an evaluation."""
+    tracker: float = 3.3
+    """To log the images of one evaluation."""
+    report: float = 1.8
+    """To write report.html once."""

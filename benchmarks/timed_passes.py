@@ -12,11 +12,11 @@ from collections.abc import Callable
 from statistics import median
 
 import torch
-from safetensors.torch import load_file
 
 from raftdiff.assembly.build import build
 from raftdiff.config.loading import load_config
 from raftdiff.runtime.programs import configure_logging
+from raftdiff.storage.checkpoints import CheckpointManager
 
 RATIOS_FILE = "pass-ratios.json"
 NUM_REPEATS = 3
@@ -33,7 +33,7 @@ def main() -> None:
     config = load_config(sys.argv[1])
     run = build(config)
     policy = run.policy
-    policy.load_adapter(load_file(config.paths.lora / "pytorch_lora_weights.safetensors"))
+    policy.load_adapter(CheckpointManager(config.paths.checkpoints).load(config.rounds).tensors("ema"))
     seeds = range(config.sampling.batch_size)
     prompts = [run.prompts[0]] * len(seeds)
     samples = policy.sample(prompts, seeds)

@@ -7,6 +7,7 @@ repeats at most one batch. All processes must call these functions.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -215,35 +216,38 @@ class _Parts:
             if all(sample.invalid_reason for sample in base_samples):
                 context.display.log("the base model has no valid sample for these prompts, so they are left out")
                 return None
-            can_judge = partial(_can_judge, context, store, {0: base_samples, self.round: generate(self.round)})
-            rewards = list(filter(can_judge, run.rewards))
-            judges = list(filter(can_judge, run.held_out_rewards))
+            usable = _find_usable_rewards(run, context, store, {0: base_samples, self.round: generate(self.round)})
         return self._evaluate(
             replace(context, cache_base_images=None),
             "other-prompts",
             num_seeds,
             prompts=run.other_prompts,
-            rewards=rewards,
-            held_out_rewards=judges,
+            rewards=[weighted for weighted in run.rewards if weighted.reward.name in usable],
+            held_out_rewards=[weighted for weighted in run.held_out_rewards if weighted.reward.name in usable],
             guidance_scales=[self._first_scale],
             # Samples with NaN count against the model, and do not end the run.
             config=run.config.model_copy(update={"max_failed": 1.0}),
         )
 
 
-def _can_judge(
-    context: Context, store: SampleStore, samples_by_round: Mapping[int, Sequence[Sample]], weighted: WeightedReward
-) -> bool:
-    """Score both models' samples. A user's reward may know only the prompts of the run, without declaring it."""
-    reward = weighted.reward
-    if isinstance(reward, ReferenceReward):  # other prompts need not resemble the examples
-        return False
-    scores = {}
-    try:
-        for round, samples in samples_by_round.items():
-            scores[round] = compute_reward_values(context, samples, [weighted], store, round)[reward.name]
-    except ScoringError as error:
-        cause = truncate(repr(error.__cause__)) if error.__cause__ else "no scores"
-        context.display.log(f"reward {reward.name!r} cannot judge these prompts ({cause})")
-        return False
-    return not scores[0].isnan().all()
+def _find_usable_rewards(
+    run: Run, context: Context, store: SampleStore, samples: Mapping[int, Sequence[Sample]]
+) -> set[str]:
+    """Score both models' samples, by round. A user's reward may know only the prompts of the run."""
+    # Other prompts need not resemble the example images.
+    rewards = [each for each in (*run.rewards, *run.held_out_rewards) if not isinstance(each.reward, ReferenceReward)]
+
+    def score(rewards: Sequence[WeightedReward]) -> set[str]:
+        values = {round: compute_reward_values(context, each, rewards, store, round) for round, each in samples.items()}
+        return {name for name, value_N in values[0].items() if not value_N.isnan().all()}
+
+    with suppress(ScoringError):
+        return score(rewards)  # together, so that each image is decoded once
+    usable = set()
+    for weighted in rewards:
+        try:
+            usable |= score([weighted])
+        except ScoringError as error:
+            cause = truncate(repr(error.__cause__)) if error.__cause__ else "no scores"
+            context.display.log(f"reward {weighted.reward.name!r} cannot judge these prompts ({cause})")
+    return usable

@@ -35,10 +35,10 @@ def emulated_bf16(monkeypatch) -> None:
 
 
 @pytest.mark.slow
-def test_run_is_planned_at_45_minutes(settings):
+def test_run_is_planned_at_40_minutes(settings):
     plan = plan_run(parse_config(settings, where="test"), gpu="T4")
-    assert plan.total_seconds / 60 == pytest.approx(43, abs=2)
-    assert format_estimate(plan.total_seconds) == "45 min"  # as the documentation states it
+    assert plan.total_seconds / 60 == pytest.approx(40, abs=2)
+    assert format_estimate(plan.total_seconds) == "40 min"  # as the documentation states it
 
 
 @pytest.mark.slow

@@ -89,7 +89,7 @@ def test_lora_changes_images_and_seed_reproduces_them(tmp_path, model, finished_
     big = tmp_path / "big"
     big.mkdir()
     source = finished_run / "lora" / "pytorch_lora_weights.safetensors"
-    save_file({name: 20 + 20 * tensor for name, tensor in load_file(source).items()}, big / source.name)
+    save_file({name: 0.1 + tensor for name, tensor in load_file(source).items()}, big / source.name)
     assert make_image("one") == make_image("again") != make_image("aligned", "--lora", big)
 
 
@@ -218,7 +218,7 @@ def test_zero_size_is_rejected(tmp_path, option):
         ("completion_ids, **kwargs: [len(ids) for ids in completion_ids]", "only the texts of a run have tokens"),
         ("completions, **kwargs: [len(turns[0]['content']) for turns in completions]", "conversations"),
         ("completions, solution: [None]", "returned None.*'The capital.'.*'solution': 'Paris'"),
-        ("completions, answer: [1]", "does not apply"),
+        ("completions, answer: [1]", "needs a column for its argument `answer`"),
     ],
 )
 def test_score_fails_with_the_reason_if_nothing_is_scored(tmp_path, function, reason):

@@ -243,6 +243,7 @@ def test_imported_libraries_are_declared():
         f"{path.relative_to(ROOT)} imports {library}"
         for folder in (*FOLDERS.values(), "tools")
         for path in (ROOT / folder).rglob("*.py")
+        if path.parent != ROOT / "tools" / "docs"  # these need the extras for development
         for library in find_imported_libraries(path.read_text())[1]
         if get_distribution(library) not in declared
     }

@@ -79,7 +79,7 @@ STAGES = {
         "ImageDriftProbe.__init__",
         "ImageDriftProbe.measure",
         "compute_held_out_loss",
-        "compute_diversity",
+        "DistanceCollector.add",
         "complete_last_report",
     ],
     "text": [*COMMON_STAGES, "compute_text_log_ratios"],

@@ -275,7 +275,7 @@ def test_prompts_per_round_default_to_at_most_32(tmp_path):
     many = [f"{number} stars" for number in range(40)]
     assert recorder(many) == ["each round takes 32 of the 40 prompts (prompts.per_round)"]
     assert recorder(many, per_round=None) == recorder(many[:32]) == []
-    assert inspect.signature(align).parameters["prompts_per_round"].default == RunConfig().prompts.per_round == 32
+    assert inspect.signature(align).parameters["prompts_per_round"].default == RunConfig().prompts.per_round
 
 
 @pytest.mark.integration

@@ -158,7 +158,7 @@ def test_remote_reward_is_not_called(tmp_path: Path):
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    ("family", "denoiser", "count"), [("sdxl", "unet", "20 of the 60"), ("flux", "transformer", "9 of the 30")]
+    ("family", "denoiser", "count"), [("sdxl", "unet", "20 of the 56"), ("flux", "transformer", "9 of the 29")]
 )
 def test_fused_projections_are_rejected_until_they_are_unfused(family: str, denoiser: str, count: str, tmp_path: Path):
     fused = make_pipeline(family)

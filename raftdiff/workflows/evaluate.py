@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, cast
 
 from raftdiff.assembly.build import build
 from raftdiff.assembly.prompts import build_prompts
+from raftdiff.config.loading import has_earlier_format
 from raftdiff.config.overrides import override_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError, DataError
@@ -119,6 +120,7 @@ def evaluate_lora(
         config = override_config(
             restore_initial_lora(saved.config),
             where="evaluate",
+            adapter={"targets": _list_earlier_targets(saved, round)},
             evaluation={
                 "prompts": None if prompts is None else serialize_source(prompts),
                 "seeds_per_prompt": seeds_per_prompt,
@@ -164,6 +166,25 @@ def evaluate_lora(
     )
 
 
+def _find_lora(saved: SavedRun, round: int) -> Path:
+    """Return the folder of a round's LoRA. A run that is not finished has not exported its best round yet."""
+    return (saved if is_finished(saved.config.folder) else replace(saved, round=round)).find_lora()
+
+
+def _list_earlier_targets(saved: SavedRun, round: int) -> list[str] | None:
+    """Return the denoiser's trained layers if the run is of an earlier version, where `all` and `linear` had more."""
+    from raftdiff.pipelines.lora.files import find_lora_file, read_shapes
+    from raftdiff.pipelines.lora.names import PEFT_PREFIX, list_layer_names
+
+    config = saved.config
+    has_lora_of_images = config.model.modality == "image" and config.adapter.method != "full"
+    if not has_lora_of_images or not has_earlier_format(config.paths):
+        return None
+    layers = list_layer_names(read_shapes(find_lora_file(_find_lora(saved, round))))
+    prefixes = ("unet.", "transformer.", PEFT_PREFIX)
+    return [layer.removeprefix(prefix) for layer in layers for prefix in prefixes if layer.startswith(prefix)]
+
+
 def _unset(config: RunConfig, evaluation_setting: str) -> RunConfig:
     return config.model_copy(update={"evaluation": config.evaluation.model_copy(update={evaluation_setting: None})})
 
@@ -189,6 +210,5 @@ def _load_adapter(saved: SavedRun, run: Run, round: int, strength: float) -> Non
         policy.load_adapter(load_export_adapter(CheckpointManager(saved.config.paths.checkpoints).load(round)))
         return
 
-    # A run that is not finished has not exported its best round yet.
-    lora = (saved if is_finished(saved.config.folder) else replace(saved, round=round)).find_lora()
+    lora = _find_lora(saved, round)
     policy.adapter.load_weights(scale_lora(policy.pipeline, read_lora(lora, policy.pipeline), strength))

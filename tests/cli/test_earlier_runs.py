@@ -8,11 +8,13 @@ from pathlib import Path
 
 import pytest
 import yaml
+from safetensors.torch import load_file
 
 import raftdiff
 from raftdiff.config.comparison import merge_settings
 from raftdiff.config.overrides import read_run_config
 from raftdiff.core.errors import ResumeError
+from raftdiff.pipelines.diffusion.families import NON_PORTABLE_MODULES
 from support.cli import run_cli, run_cli_failing
 
 pytestmark = pytest.mark.integration
@@ -72,6 +74,18 @@ def test_lora_loads_exports_and_is_evaluated(earlier_run, tmp_path):
     ):
         result = run_cli(*command)
         assert result.code == 0, result.err
+
+
+def test_lora_with_layers_that_are_now_left_out_is_evaluated(write_run_config, tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setitem(NON_PORTABLE_MODULES, "UNet2DConditionModel", ())
+        assert run_cli("train", write_run_config(adapter={"targets": "all"}), "--name", "old").code == 0
+    folder = tmp_path / "runs" / "old"
+    assert "unet.conv_in.lora_A.weight" in load_file(folder / "lora" / "pytorch_lora_weights.safetensors")
+    file = folder / "config.yaml"
+    file.write_text(yaml.safe_dump(yaml.safe_load(file.read_text()) | {"format": 2}))
+    result = run_cli("evaluate", folder)
+    assert result.code == 0, result.err
 
 
 def test_report_is_written_again(earlier_run):

@@ -52,7 +52,7 @@ def check_run_format(folder: Path, *, has_user_objects: bool = False) -> None:
     advice = "Its LoRA still loads, exports and serves as adapter.init_from. To continue" if lora else "To start again"
     command = _format_command(given, lora, has_user_objects=has_user_objects)
     raise ResumeError(
-        f"{folder} is from raftdiff 0.5.0 or earlier, and cannot resume because the recipe and the evaluation have "
+        f"{folder} is from raftdiff 0.6.0 or earlier, and cannot resume because the recipe and the evaluation have "
         f"changed. {advice}, run `{command}`"
     )
 

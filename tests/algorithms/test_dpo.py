@@ -136,8 +136,8 @@ def test_pair_and_reference_share_noise_draw():
 @pytest.mark.parametrize(
     ("modality", "options", "expected"),
     [
-        ("image", {}, make_dpo(beta=20, relative=True)),
-        ("image", {"beta": 10}, make_dpo(beta=10, relative=True)),
+        ("image", {}, make_dpo(beta=20, relative=True, pairing="quartiles")),
+        ("image", {"beta": 10}, make_dpo(beta=10, relative=True, pairing="quartiles")),
         ("image", {"beta": 1000, "relative": False}, make_dpo(beta=1000)),
         ("image", {"relative": False}, make_dpo(beta=2500)),
         ("text", {}, make_dpo(beta=0.1, nll_weight=1)),
@@ -260,7 +260,8 @@ def test_options_are_converted_to_field_types():
     def dpo(**options: Any) -> Algorithm:
         return build_algorithm(RunConfig.model_validate({"algorithm": {"name": "dpo", "options": options}}))
 
-    assert dpo(beta="1e2") == dpo(beta=100) == make_dpo(beta=100.0, relative=True)  # what YAML makes of 1e2 is text
+    expected = make_dpo(beta=100.0, relative=True, pairing="quartiles")
+    assert dpo(beta="1e2") == dpo(beta=100) == expected  # what YAML makes of 1e2 is text
 
 
 def test_offline_dpo_needs_no_candidates():

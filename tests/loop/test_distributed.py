@@ -6,7 +6,9 @@ import json
 import os
 import signal
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 import torch
@@ -332,3 +334,21 @@ def test_missing_scores_of_other_rank_raise(tmp_path):
             compute_reward_values(session.context, samples, run.rewards, session.store, 1)
 
     run_distributed(work)
+
+
+@pytest.mark.integration
+def test_all_processes_have_the_agreement_of_a_single_one(tmp_path):
+    def train(output: Path) -> Mapping[str, float]:
+        training = {"learning_rate": "auto", "target_drift": 0.002, "steps": 4, "timesteps": "balanced"}
+        config = make_tiny_config(output, algorithm={"options": {"baseline": True}}, training=training)
+        return run_rounds(make_pipeline_run(config)).reports[2].training
+
+    def work() -> None:
+        training = train(tmp_path / "two")
+        (tmp_path / str(Accelerator().process_index)).write_text(json.dumps(training))
+
+    expected = train(tmp_path / "one")
+    run_distributed(work)
+    first, second = (json.loads((tmp_path / rank).read_text()) for rank in "01")
+    assert first == second
+    assert first["agreement"] == pytest.approx(expected["agreement"], abs=0.05)

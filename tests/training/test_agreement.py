@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 from contextlib import nullcontext
 from dataclasses import replace
@@ -12,7 +11,6 @@ from typing import Any
 
 import pytest
 import torch
-from accelerate import Accelerator
 
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
@@ -22,7 +20,6 @@ from raftdiff.runtime.sharding import swap_parameters
 from raftdiff.training.agreement import choose_pairs, measure_agreement
 from raftdiff.training.learner import Learner
 from support.algorithms import make_learner
-from support.processes import run_distributed
 from support.tiny_runs import make_pipeline_run, make_three_weights_run, make_tiny_config
 
 
@@ -65,20 +62,6 @@ def test_agreement_has_the_sign_of_what_new_pairs_want(tmp_path, precision):
     assert measure(unwanted) == pytest.approx(-4, abs=0.1)
     assert measure(wanted[:8] + unwanted[8:]) == pytest.approx(0, abs=0.1)
     assert math.isnan(measure(wanted, nullcontext))
-
-
-@pytest.mark.integration
-def test_all_processes_have_the_agreement_of_a_single_one(tmp_path):
-    expected = run_rounds(make_pipeline_run(configure(tmp_path / "one"))).reports[2].training
-
-    def work() -> None:
-        training = run_rounds(make_pipeline_run(configure(tmp_path / "two"))).reports[2].training
-        (tmp_path / str(Accelerator().process_index)).write_text(json.dumps(training))
-
-    run_distributed(work)
-    first, second = (json.loads((tmp_path / rank).read_text()) for rank in "01")
-    assert first == second
-    assert first["agreement"] == pytest.approx(expected["agreement"], abs=0.05)
 
 
 @pytest.mark.integration

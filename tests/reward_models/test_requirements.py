@@ -164,7 +164,7 @@ def test_missing_reward_is_rejected_before_model_loads(tmp_path, settings, messa
 
 
 @pytest.mark.parametrize(("invalid_reason", "cause"), [(None, "needs text in double quotes"), ("black", "invalid")])
-def test_reward_that_scores_nothing_says_what_it_needs(invalid_reason, cause):
+def test_reward_that_scores_nothing_names_what_it_needs(invalid_reason, cause):
     reward = Redness()
     reward.requirement = require("text in double quotes", lambda prompt: '"' in prompt.text)
     image = torch.zeros(3, 8, 8, dtype=torch.uint8)

@@ -749,13 +749,13 @@ def test_summary_reports_a_lower_penalty_as_intended():
 
 @pytest.mark.parametrize("seeds", [1, 2])
 @pytest.mark.parametrize(("contrast", "is_named"), [(0.54, True), (0.64, True), (0.92, False)])
-def test_summary_says_that_images_vary_less(seeds, contrast, is_named):
+def test_summary_reports_that_images_vary_less(seeds, contrast, is_named):
     run = SimulatedRun(seeds=seeds).add(clip=0)
     verdict = run.add(run.draw_images(contrast), clip=2).verdict
     assert verdict.summary == f"Use this LoRA: clip got better{'; images vary less' if is_named else ''}."
 
 
-def test_summary_says_that_texts_vary_less():
+def test_summary_reports_that_texts_vary_less():
     run = SimulatedRun()
     run.add([f"text {index} of {index}" for index in range(run.size)], clip=0)
     verdict = run.add([f"text {index // 2} of {index // 2}" for index in range(run.size)], clip=2).verdict
@@ -765,7 +765,7 @@ def test_summary_says_that_texts_vary_less():
 @pytest.mark.parametrize(
     ("part", "place"), [("full-size", "at 1024x768 pixels"), ("other-prompts", "on other kinds of prompts")]
 )
-def test_summary_says_where_images_vary_less(part, place):
+def test_summary_reports_where_images_vary_less(part, place):
     other = SimulatedRun().add(clip=0)
     other.add(other.draw_images(0.6), clip=2)
     run = SimulatedRun(full_size={"height": 768, "width": 1024}).add(clip=0).add(clip=2)

@@ -151,7 +151,7 @@ def _list_tensors(tree: Any) -> list[torch.Tensor]:
 
 def _is_weight(tensor: torch.Tensor) -> bool:
     """Return whether a tensor is a parameter or a view of one."""
-    return isinstance(tensor, torch.nn.Parameter) or isinstance(tensor._base, torch.nn.Parameter)
+    return isinstance(tensor, torch.nn.Parameter) or isinstance(_compat.get_view_base(tensor), torch.nn.Parameter)
 
 
 def _make_factory(value: Any) -> Callable[[], Any]:

@@ -34,6 +34,11 @@ def is_compiled_in_place(module: torch.nn.Module) -> bool:
     return module._compiled_call_impl is not None
 
 
+def get_view_base(tensor: torch.Tensor) -> torch.Tensor | None:
+    """Return the tensor that `tensor` is a view of, or None if it is no view."""
+    return tensor._base
+
+
 def tree_leaves(tree: Any) -> list[Any]:
     """Return the values in nested tuples, lists, dictionaries and model outputs."""
     from torch.utils import _pytree

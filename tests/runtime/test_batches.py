@@ -235,7 +235,7 @@ def test_log_ratio_is_unchanged_by_oom(tmp_path):
             p += 0.1
 
     def ratios() -> list[float]:
-        found = add_log_ratios(run, scored, 1, stop=StopRequest())
+        found = add_log_ratios(run.create_context(StopRequest()), policy, scored, 1)
         return [s.log_ratio for s in found if s.log_ratio is not None]
 
     expected, rows = ratios(), []

@@ -104,8 +104,8 @@ def record_plans(gpu_name: str) -> list[Usage]:
     planned: list[Usage] = []
     make_plan = planner.build_static_plan
 
-    def record_plan(*args: Any) -> Any:
-        plan = make_plan(*args)
+    def record_plan(*args: Any, **kwargs: Any) -> Any:
+        plan = make_plan(*args, **kwargs)
         if plan.speed is not None:
             planned.append(Usage(gpu=round(plan.speed.peak_bytes), host=round(plan.speed.host_bytes)))
         return plan

@@ -66,7 +66,7 @@ class Workspace:
 
     def list_run_names(self) -> list[str]:
         """List the active runs, then the others from the newest, then those that ended without a folder."""
-        unstarted = [name for name in self.queue.list_runs() if not self.queue.read_stage(name)]
+        unstarted = [name for name in self.queue.list_runs() if not self.queue.read_progress(name).round]
         return list(dict.fromkeys([*self.queue.list_active(), *self.runs.names(), *unstarted]))
 
     def select(self, config: RunConfig) -> None:

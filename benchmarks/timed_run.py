@@ -39,7 +39,7 @@ class TimingDisplay(TerminalDisplay):
         if self._start is not None:
             self._seconds += time.process_time() - self._start
             self._path.write_text(json.dumps(self._seconds), encoding="utf-8")
-        self._start = time.process_time() if round and name != "evaluate" else None
+        self._start = time.process_time() if round and name not in ("evaluate", "score held-out") else None
 
 
 def read_cpu_seconds(folder: Path) -> float:

@@ -14,8 +14,6 @@ from raftdiff.assembly.resolve import resolve
 from raftdiff.core.errors import ConfigError
 from raftdiff.loop.folder.new_run_advice import check_run_format
 from raftdiff.reporting.charts import draw_charts
-from raftdiff.reporting.display import Stage
-from raftdiff.reporting.formatting import format_estimate
 from raftdiff.reporting.images import view_pair
 from raftdiff.reporting.report import sum_stage_costs
 from raftdiff.reward_models.preferences.votes import describe_vote_model
@@ -35,14 +33,6 @@ from .widgets import (
 )
 
 NUM_PAIRS = 4
-STAGE_LABELS = {
-    "user data": "Reading your images",
-    "write": "Writing prompts",
-    "sample": "Generating images",
-    "score": "Scoring images",
-    "log-ratio": "Scoring images",
-    "train": "Training",
-}
 
 
 class LoraTab:
@@ -106,7 +96,6 @@ class LoraTab:
     def _render_summary(self, name: str, run: RunFolder | None) -> str:
         status = self.queue.get_status(name)
         is_queued = name in self.queue.list_active()
-        stage = self.queue.read_stage(name) if is_queued else None
         blind_test = read_blind_test(run.paths) if run else None
         is_tested = blind_test and run and run.result and blind_test.round == run.result.verdict.round
         return pages.render(
@@ -116,8 +105,8 @@ class LoraTab:
             run=run,
             status=status,
             is_queued=is_queued,
-            stage=describe_stage(stage) if is_queued else "This run was started outside the app.",
-            done=max(run.rounds_done if run else 0, stage.round - 1 if stage else 0),  # reports may lag behind
+            progress=self.queue.read_progress(name) if is_queued else None,
+            now=time.time(),
             error=self.queue.read_output(name).strip().splitlines()[-3:] if status == "failed" else [],
             has_votes=run and get_goal(run.config) == "votes",
             is_decided=is_tested and blind_test and blind_test.outcome != "open",
@@ -147,20 +136,6 @@ class LoraTab:
         if run.rounds_done < run.config.rounds and not (run.config.minutes or self.queue.was_stopped(run.name)):
             raise ConfigError(f"{run.name} ended early, and would do so again; its log says why. Train a new LoRA")
         return run.rounds_done + resolve(run.given_config).rounds
-
-
-def describe_stage(stage: Stage | None) -> str:
-    """Say what a run is doing, and how long it will take."""
-    if stage is None:
-        return "Loading the models. The first time, this includes their download."
-    is_after_training = stage.ends_at is not None and (stage.round == 0 or stage.ends_at < time.time())
-    if stage.name == "evaluate" and is_after_training:
-        return "Comparing the LoRA with the base model · this takes longer if the result is close"
-    label = STAGE_LABELS.get(stage.name, "Evaluating" if stage.round else "Evaluating the model before training")
-    if stage.ends_at is None:
-        return f"{label} · the time left shows after one round"
-    seconds = stage.ends_at - time.time()
-    return f"{label} · about {format_estimate(seconds)} left" if seconds >= 1 else f"{label} · almost done"
 
 
 def render_details(run: RunFolder, is_training: bool) -> str:

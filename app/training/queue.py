@@ -5,7 +5,7 @@
       demo/run.yaml          the run's configuration
       demo/waiting           exists while the run is queued; the oldest starts next. It may hold a new number of rounds
       demo/started           the same file, once the run has left the queue
-      demo/stage.json        what its process is doing
+      demo/progress.json     what its process is doing
       demo/stop              asks its process to stop
       demo/output.txt        the process's stdout and stderr
 
@@ -37,7 +37,8 @@ from raftdiff.config.schema import RunConfig, check_folder_name
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.layout import RunPaths
 from raftdiff.loop.folder.new_run_advice import check_run_format
-from raftdiff.reporting.display import STAGE_FILE_ENV, Stage
+from raftdiff.reporting.display import PROGRESS_FILE_ENV
+from raftdiff.reporting.progress import Progress
 from raftdiff.runtime.interrupts import STOP_FILE_ENV
 from raftdiff.storage.files import write_file
 from raftdiff.storage.lock import is_locked
@@ -126,16 +127,16 @@ class TrainingQueue:
         """Return whether `stop` was called since the run was last started."""
         return self._get_stop_file(name).exists()
 
-    def read_stage(self, name: str) -> Stage | None:
-        """Return the latest stage of a run's process, or None while it loads its models."""
+    def read_progress(self, name: str) -> Progress:
+        """Return the latest progress of a run's process. Until that reports any, it is loading."""
         with suppress(OSError, ValueError):
-            return Stage(*json.loads((self.folder / name / "stage.json").read_bytes()))
-        return None
+            return Progress(**json.loads((self.folder / name / "progress.json").read_bytes()))
+        return Progress(started_at=get_mtime(self.folder / name / "output.txt") / 1e9)
 
     def list_config_files(self) -> list[Path]:
         """Return the configuration files of the runs that exist, and of those that are yet to start."""
         started = RunIndex(self.runs).list_config_files()
-        queued = [self.folder / name / "run.yaml" for name in self.list_runs() if not self.read_stage(name)]
+        queued = [self.folder / name / "run.yaml" for name in self.list_runs() if not self.read_progress(name).round]
         return [file for file in (*started, *queued) if file.is_file()]
 
     def accepts_name(self, name: str) -> bool:
@@ -253,9 +254,9 @@ class TrainingQueue:
     def _start(self, name: str, device: str) -> None:
         stop_file = self._get_stop_file(name)
         stop_file.unlink(missing_ok=True)
-        stage_file = stop_file.with_name("stage.json")
-        stage_file.unlink(missing_ok=True)
-        files = {STOP_FILE_ENV: str(stop_file), STAGE_FILE_ENV: str(stage_file)}
+        progress_file = stop_file.with_name("progress.json")
+        progress_file.unlink(missing_ok=True)
+        files = {STOP_FILE_ENV: str(stop_file), PROGRESS_FILE_ENV: str(progress_file)}
         with (self.folder / name / "output.txt").open("wb") as output:
             process = subprocess.Popen(
                 self._command(name),

@@ -162,6 +162,7 @@ def build(
         from .vote_model import prepare_vote_model
 
         vote_model, votes_fingerprint = prepare_vote_model(config, str(device), accelerator, display)
+    display.stage(0, "load", 1 + len(config.rewards) + len(config.evaluation.held_out_rewards))
     pipeline, offloading = _prepare_pipeline(config, pipeline, device, sharded=sharded)
     cache = Cache(config.output)
     if accelerator.is_main_process:
@@ -182,9 +183,17 @@ def build(
     )  # the encoders are on their device now
     if offloading is not None:
         offload_samplers(offloading, [policy, teacher])  # reward models load onto the GPU
+    display.advance()
     columns = list_columns([*prompts, *held_out])
     scorers = _build_scorers(
-        config, device, reward_objects, vote_model, columns, offloads=offloading is not None, allow_code=allow_code
+        config,
+        device,
+        reward_objects,
+        vote_model,
+        columns,
+        display,
+        offloads=offloading is not None,
+        allow_code=allow_code,
     )
     if offloading is not None:
         _offload_scorers(offloading, scorers)
@@ -371,6 +380,7 @@ def _build_scorers(
     reward_objects: Mapping[str, Reward],
     vote_model: Path | None,
     columns: Sequence[str],
+    display: Display,
     *,
     offloads: bool,
     allow_code: bool,
@@ -380,7 +390,7 @@ def _build_scorers(
     def make_reward(reward: RewardConfig) -> WeightedReward:
         if vote_model and reward.uses_run_votes:
             reward = reward.model_copy(update={"options": reward.options | {"path": str(vote_model)}})
-        return build_reward(
+        weighted = build_reward(
             reward,
             run_config=config,
             device=str(device),
@@ -388,6 +398,8 @@ def _build_scorers(
             columns=columns,
             allow_code=allow_code,
         )
+        display.advance()
+        return weighted
 
     trained = [make_reward(reward) for reward in config.rewards]
     # open_clip moves a model to the GPU in fp32 and casts it there, so the other rewards make room meanwhile.

@@ -31,8 +31,8 @@ class Display(Protocol):
 
         Args:
             round: the round that the stage belongs to.
-            name: the name of the stage, such as `sample` or `train`.
-            total: the number of steps in the stage.
+            name: the name of the stage, such as `sample` or `train`. `raftdiff.reporting.progress` lists them.
+            total: the number of items in the stage, such as samples or optimizer steps.
         """
         return None
 
@@ -40,13 +40,23 @@ class Display(Protocol):
         """Advance the current stage.
 
         Args:
-            count: the number of steps finished since the last call.
+            count: the number of items finished since the last call.
             metrics: in training, the metrics of the last optimizer step.
         """
         return None
 
     def on_config(self, config: RunConfig) -> None:
         """Take note of the resolved settings, such as the number of rounds."""
+        return None
+
+    def on_forecast(self, min_seconds: float, max_seconds: float, *, is_final: bool) -> None:
+        """Take note of the time left, after each round and before each look of the final evaluation.
+
+        Args:
+            min_seconds: the time until the end of the run, if the final evaluation takes no further seeds.
+            max_seconds: the same if it takes all of them.
+            is_final: whether the next stages belong to the final evaluation.
+        """
         return None
 
     def on_round_end(self, report: RoundReport) -> None:
@@ -89,6 +99,10 @@ class Context:
     def quiet(self) -> Context:
         """The same without progress, for work that the present stage does not count."""
         return replace(self, display=LoggingDisplay())
+
+    def advance(self, count: int) -> None:
+        """Count items that this process has finished, and as many for each of the others, which share the stage."""
+        self.display.advance(count * self.accelerator.num_processes)
 
     def stage(self, round: int, name: str, total: int) -> AbstractContextManager[None]:
         """Show the start of a stage, and return a context manager that adds the cost of its block to that stage."""

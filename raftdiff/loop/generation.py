@@ -215,7 +215,6 @@ def generate_missing(
 
     def finish_write(shard: int, generated: Sequence[Sample], future: Future[list[Sample]]) -> None:
         written_shards[shard] = future.result()
-        context.display.advance(len(generated))
         pairs = zip(written_shards[shard], generated, strict=True)
         score_remotely([replace(stored, image=sample.image) for stored, sample in pairs])  # which saves decoding them
 
@@ -228,6 +227,7 @@ def generate_missing(
         for shard in local_shards:
             stop.check()
             samples = generate_batch(sampler, generate, batches[shard])
+            context.advance(len(samples))
             if pending_write is not None:
                 finish_write(*pending_write)
                 pending_write = None

@@ -117,6 +117,7 @@ def _map_batches(
     values: dict[int, float] = {}
     for indices in rank_slice(context.accelerator, batches):
         values.update(compute_batch(indices))
+        context.advance(len(indices))
     for _ in range(count_padding_passes(len(batches), context.accelerator)):
         compute_batch(batches[0])
     values = all_gather(values)

@@ -35,12 +35,14 @@ def encode_prompts_ahead(session: Session, first_round: int) -> None:
         prompts_by_id[prompt.id] = prompt
         if len(prompts_by_id) == MAX_PROMPTS:
             break
-    run.display.log(f"encoding {len(prompts_by_id):,} prompts")
+    run.display.stage(0, "encode", len(prompts_by_id))
     prompts = rank_slice(run.accelerator, list(prompts_by_id.values()))
     batch_size = run.config.sampling.batch_size
     for start in range(0, len(prompts), batch_size):
         session.stop.check()
-        run.policy.encode(prompts[start : start + batch_size])
+        batch = prompts[start : start + batch_size]
+        run.policy.encode(batch)
+        session.context.advance(len(batch))
 
 
 def _iter_prompts(run: Run, first_round: int) -> Iterator[Prompt]:

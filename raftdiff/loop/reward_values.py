@@ -67,10 +67,11 @@ def compute_reward_values(
     stored = store.read_scores(round)
     scorers = [_Scorer(context, weighted.reward, valid, stored, store, round) for weighted in rewards]
     context.accelerator.wait_for_everyone()  # no process writes before all have read
+    context.display.advance(sum(len(samples) - len(scorer.missing_ids) for scorer in scorers))
 
     def on_batch(num_scored: int) -> None:
         context.stop.check()
-        context.display.advance(num_scored)
+        context.advance(num_scored)
 
     # Stored scores do not affect the chunks, so a resumed run scores the same batches.
     local_samples = sorted(rank_slice(context.accelerator, valid), key=lambda sample: sample.size)
@@ -117,7 +118,7 @@ class _Scorer:
         scores = stored.get(reward.name, {})
         if self._count_failed(scores) > self._max_failed * len(self._scorable_ids):
             scores = drop_nan(scores)
-        self._missing_ids = {sample.id for sample in samples if sample.id not in scores}
+        self.missing_ids = {sample.id for sample in samples if sample.id not in scores}
         self._batcher = make_batcher(reward, context.config.sampling.batch_size)
         first_shard = store.next_score_shard(round, reward.name) + context.accelerator.process_index
         self._shards = count(first_shard, context.accelerator.num_processes)
@@ -125,11 +126,11 @@ class _Scorer:
 
     def reads(self, sample: Sample) -> bool:
         """Return whether `score_missing` needs the tensors of a sample."""
-        return sample.id in self._missing_ids and sample.id in self._scorable_ids
+        return sample.id in self.missing_ids and sample.id in self._scorable_ids
 
     def score_missing(self, samples: Sequence[Sample], read: ReadFn, on_batch: Callable[[int], None]) -> None:
         """Score those of the samples that have no stored score, and store the scores."""
-        missing = [sample for sample in samples if sample.id in self._missing_ids]
+        missing = [sample for sample in samples if sample.id in self.missing_ids]
         # Remote scores can be expensive, so they are saved after each batch.
         shard_size = self._batcher.size if self.reward.is_remote else len(samples)
         for start in range(0, len(missing), shard_size):
@@ -141,9 +142,9 @@ class _Scorer:
 
     def check(self, scores: Mapping[str, float]) -> None:
         """Raise if scores are lost or too many have failed, given those that all processes have stored."""
-        if not self._missing_ids:
+        if not self.missing_ids:
             return
-        if num_lost := len(self._missing_ids - scores.keys()):
+        if num_lost := len(self.missing_ids - scores.keys()):
             raise DataError(
                 f"{num_lost} of {self._num_samples} scores of reward {self.reward.name!r} were computed, but cannot be "
                 f"read from {self._store.paths.folder}: check its disk, and that all processes see the same folder"

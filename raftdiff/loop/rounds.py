@@ -17,6 +17,7 @@ from .folder.new_run_advice import check_run_format, explain_new_run
 from .folder.resume import back_up_run, explain_how_to_resume, start_or_resume
 from .prompt_encoding import encode_prompts_ahead
 from .run import Run, Session, open_session
+from .time_left import show_time_left
 
 
 @explain_out_of_memory()
@@ -51,6 +52,7 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
             first_step = start_or_resume(session, resume=resume)
         with back_up_run(session), run.tracker:
             reports = read_metrics(session.paths.metrics)
+            show_time_left(run, reports)
             encode_prompts_ahead(session, first_round=max(1, len(reports)))
             if not reports:
                 reports.append(publishing.publish_base(session, evaluate_base(session)))

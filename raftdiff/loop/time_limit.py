@@ -12,30 +12,21 @@ from collections.abc import Sequence
 
 from raftdiff.core.types import Phase, Prompt, RoundReport
 from raftdiff.runtime.distributed import broadcast
-from raftdiff.verdict.evaluation import count_samples
-from raftdiff.verdict.sequential import needs_fresh_seeds
 
-from .budget import count_full_size_ratio, count_full_size_samples, count_look_samples, count_other_samples
 from .early_stopping import Decision
 from .folder.checkpointing import save_checkpoint
 from .generation import find_stored_ids, make_round_jobs
 from .run import Run, Session
+from .time_left import MARGIN, count_final_samples, count_interim_samples, estimate_sample_seconds, list_first_looks
 
-MARGIN = 0.05  # of the limit, for checkpoints, the export and the report
 MAX_SAMPLING_FRACTION = 0.6  # of the time that is left for a round; training gets the rest
 MIN_ROUND_FRACTION = 0.9  # of the last round's time, that must be left for another; training can end a little early
 
 
 def get_seconds_left(run: Run, reports: Sequence[RoundReport]) -> float:
     """Return the time until the next round must be evaluated, if it is the last. All processes must call this."""
-    config = run.config
-    num_prompts = len(run.held_out)
-    num_samples: float = _count_evaluation_samples(reports)
     num_candidates = 1 + sum(bool(report.evaluations) for report in reports[1:])
-    if needs_fresh_seeds(config, num_prompts, num_candidates):
-        num_samples += count_look_samples(config, num_prompts, config.evaluation.seeds_per_prompt)
-    num_samples += count_full_size_samples(config, num_prompts) * count_full_size_ratio(config)
-    num_samples += count_other_samples(config, len(run.other_prompts))
+    num_samples = count_interim_samples(reports) + count_final_samples(run, list_first_looks(run, num_candidates))
     return get_seconds_left_after(run, reports, num_samples)
 
 
@@ -44,7 +35,7 @@ def get_seconds_left_after(run: Run, reports: Sequence[RoundReport], num_samples
     minutes = run.config.minutes
     if minutes is None:
         return math.inf
-    reserved_s = MARGIN * 60 * minutes + num_samples * _estimate_sample_seconds(reports)
+    reserved_s = MARGIN * 60 * minutes + num_samples * estimate_sample_seconds(reports)
     elapsed_s = time.monotonic() - run.start_time
     return broadcast(run.accelerator, 60 * minutes - elapsed_s - reserved_s)
 
@@ -102,7 +93,7 @@ def _count_prompts_in_time(
     available_s = MAX_SAMPLING_FRACTION * max(0.0, get_seconds_left(run, reports))
     settings = run.config.sampling
     relative_cost = settings.num_rollout_steps / settings.num_inference_steps
-    sample_s = relative_cost * broadcast(run.accelerator, _estimate_sample_seconds(reports))
+    sample_s = relative_cost * broadcast(run.accelerator, estimate_sample_seconds(reports))
     missing = [index for index, job in enumerate(jobs) if job.id not in stored_ids]
     if len(missing) * sample_s <= available_s:
         return len(prompts)
@@ -111,18 +102,3 @@ def _count_prompts_in_time(
     last_stored_job = max((index for index, job in enumerate(jobs) if job.id in stored_ids), default=0)
     last_required_job = max(last_stored_job, missing[0])
     return max(first_job_too_late // group_size, last_required_job // group_size + 1)
-
-
-def _count_evaluation_samples(reports: Sequence[RoundReport]) -> int:
-    return sum(map(count_samples, reports[0].evaluations))
-
-
-def _estimate_sample_seconds(reports: Sequence[RoundReport]) -> float:
-    """Estimate the time to generate and score one sample, from the latest evaluation that generated any."""
-    num_samples = max(1, _count_evaluation_samples(reports))
-    for report in reversed(reports):
-        for cost in report.costs:
-            if cost.stage == "evaluate" and report.evaluations and cost.passes:
-                # The base model's images may have come from the cache, apart from the first batch.
-                return cost.seconds / (cost.decodes or num_samples)
-    return 0.0

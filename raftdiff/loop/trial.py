@@ -83,10 +83,12 @@ def run_trial_step(run: Run) -> None:
         SamplingError: the model generates NaN or infinite values.
         ScoringError: a reward raises an exception for every sample.
     """
+    run.display.stage(0, "trial", 3)
     # Compiling for a batch of one would take minutes, and make the compiler switch to dynamic shapes in the run.
     with fork_global_rngs(run.policy.device), torch.compiler.set_stance("force_eager"):
         run = replace(run, rewards=_copy_rewards(run.rewards), held_out_rewards=_copy_rewards(run.held_out_rewards))
         sample = _generate_and_score(run)
+        run.display.advance()
         examples = []
         if sample is not None:
             with _report_errors(f"the selection of algorithm {run.config.algorithm.name}"):
@@ -96,8 +98,10 @@ def run_trial_step(run: Run) -> None:
         for example in examples:
             with _report_errors(f"the loss of algorithm {run.config.algorithm.name} or its backward pass"):
                 _backpropagate(run, example)
+        run.display.advance()
         if sample is not None:
             verify_model(run, sample)
+        run.display.advance()
 
 
 def verify_model(run: Run, sample: Sample) -> None:

@@ -1,47 +1,35 @@
-"""Progress of a run: a bar for the current stage, and a line for each finished round."""
+"""Show the progress of a run: a bar for the current stage, and a line for each finished round."""
 
 from __future__ import annotations
 
 import json
 import os
+import threading
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any, NamedTuple, Self
+from typing import Self
 
 from rich.jupyter import JupyterMixin
-from rich.progress import (
-    BarColumn,
-    MofNCompleteColumn,
-    Progress,
-    ProgressColumn,
-    Task,
-    TextColumn,
-    TimeRemainingColumn,
-)
+from rich.live import Live
+from rich.progress_bar import ProgressBar
 
 from raftdiff.config.schema import AUTO, RunConfig
-from raftdiff.core.errors import StorageError, escape_control_characters
+from raftdiff.core.errors import StorageError
 from raftdiff.core.types import Evaluation, RoundReport
-from raftdiff.runtime.terminal import Console, to_literal_text
+from raftdiff.runtime.terminal import Console, Table, to_literal_text
 from raftdiff.storage.files import write_file
 from raftdiff.verdict.evaluation import HELD_OUT_PAIRS, count_samples
 
-from .formatting import format_duration, format_interval
+from .formatting import format_interval
+from .progress import Progress
 from .tables import count_rounds_per_row
 
-REDRAW_INTERVAL_S = 0.3  # between updates of a notebook's output
-STAGE_FILE_ENV = "RAFTDIFF_STAGE_FILE"  # if it is set, the display also writes each `Stage` to this file, as JSON
-
-
-class Stage(NamedTuple):
-    """What a run is doing, for another process to show."""
-
-    round: int
-    name: str
-    ends_at: float | None
-    """When the run is expected to end, as a Unix time. None until a round has been timed."""
+REFRESH_INTERVAL_S = 0.5
+LOG_INTERVAL_S = 45.0  # of silence, after which a log without a terminal gets a line
+PROGRESS_FILE_ENV = "RAFTDIFF_PROGRESS_FILE"  # if it is set, the display keeps its `Progress` in this file, as JSON
 
 
 def create_display(config: RunConfig) -> TerminalDisplay:
@@ -83,93 +71,113 @@ def _list_problems(report: RoundReport) -> list[str]:
     return problems
 
 
-class _PaceColumn(ProgressColumn):
-    """A column with the seconds per sample or step, shown if that is more than one."""
-
-    def render(self, task: Task) -> Any:
-        return to_literal_text(f"{1 / task.speed:.1f} s each" if task.speed and task.speed < 1 else "")
-
-
 class TerminalDisplay:
-    """A `raftdiff.loop.run.Display` for a terminal, used as a context manager.
+    """A `raftdiff.loop.context.Display` for a terminal. As a context manager, it refreshes itself in the background.
 
     Args:
-        console: where to print. If it is a file or a pipe, there is no progress bar.
+        console: where to print. If it is a file or a pipe, it gets a line now and then instead of a bar.
         config: the settings of the run.
     """
 
     def __init__(self, console: Console, config: RunConfig):
-        self.on_config(config)
-        self._round_seconds: list[float] = []
-        self._ends_at: float | None = None
         self.console = console
-        self._progress = Progress(
-            TextColumn("{task.description:<24}", markup=False),
-            BarColumn(bar_width=12),
-            MofNCompleteColumn(),
-            TimeRemainingColumn(),
-            _PaceColumn(),
-            TextColumn("{task.fields[metrics]}", markup=False),
-            console=console,
-            transient=True,
-        )
-        self._task = self._progress.add_task("", visible=False, metrics="")
+        self.progress = Progress()
+        self.on_config(config)
+        self._loss = ""
+        self._logged_at = time.monotonic()
+        self._live = Live(console=console, get_renderable=self._render, auto_refresh=False, transient=True)
+        self._lock = threading.RLock()  # the background thread draws too
+        self._is_closed = threading.Event()
 
     def __enter__(self) -> Self:
+        self._thread = threading.Thread(target=self._keep_refreshing, name="raftdiff-progress", daemon=True)
+        self._thread.start()
         return self
 
     def __exit__(self, *error: object) -> None:
-        self._progress.stop()
+        self._is_closed.set()
+        self._thread.join()
+        self._clear_line()
+        self._live.stop()
 
     def on_config(self, config: RunConfig) -> None:
         """Count the rounds towards their total, if it is known. See `Display.on_config`."""
-        self._rounds = None if config.budget or config.rounds == AUTO else config.rounds
+        num_rounds = None if config.budget or config.rounds == AUTO else config.rounds
+        self.progress = replace(self.progress, num_rounds=num_rounds)
 
     def stage(self, round: int, name: str, total: int) -> None:
         """Reset the progress bar for a new stage. See `Display.stage`."""
-        # Starting the bar in `__enter__` would hide the progress of model downloads.
-        if self.console.is_terminal and not self.console.quiet:
-            self._progress.start()
-        label = escape_control_characters(f"{self._format_round(round)} · {name}")
-        self._progress.reset(self._task, description=label, total=total, visible=True, metrics="")
-        if path := os.environ.get(STAGE_FILE_ENV):
-            with suppress(StorageError):  # a display must not end the run
-                write_file(Path(path), json.dumps(Stage(round, name, self._ends_at)).encode(), durable=False)
+        self.progress = replace(self.progress, round=round, stage=name, done=0, total=total, started_at=time.time())
+        self._loss = ""
+        self._refresh()
 
     def advance(self, count: int = 1, metrics: Mapping[str, float] | None = None) -> None:
         """Advance the progress bar. See `Display.advance`."""
-        loss = f"loss {metrics['loss']:.3g}" if metrics and "loss" in metrics else ""
-        self._progress.update(self._task, advance=count, metrics=loss)
+        self.progress = replace(self.progress, done=min(self.progress.done + count, self.progress.total))
+        self._loss = f" · loss {metrics['loss']:.3g}" if metrics and "loss" in metrics else ""
+
+    def on_forecast(self, min_seconds: float, max_seconds: float, *, is_final: bool) -> None:
+        """Count down from a new time left. See `Display.on_forecast`."""
+        now = time.time()
+        ends = {"earliest_end": now + min_seconds, "latest_end": now + max_seconds}
+        self.progress = replace(self.progress, is_final=is_final, **ends)
 
     def log(self, message: str) -> None:
         """Show a message above the progress bar."""
-        self.console.print(to_literal_text(message), soft_wrap=True)
+        with self._lock:
+            self._logged_at = time.monotonic()
+            self._clear_line()
+            self.console.print(to_literal_text(message), soft_wrap=True)
 
     def on_round_end(self, report: RoundReport) -> None:
         """Log the gain and the time left in a line for 80 columns, and each problem in a line below it.
 
         A long run logs only some of its rounds.
         """
-        parts = [self._format_round(report.round)]
+        parts = [self.progress.describe_round(report.round)]
         if report.evaluations:
             parts.append(_describe_gain(report.evaluations[0]))
-        if report.round:
-            self._round_seconds.append(sum(cost.seconds for cost in report.costs))
-            remaining_rounds = (self._rounds or 0) - report.round
-            if remaining_rounds > 0:
-                mean_seconds = sum(self._round_seconds) / len(self._round_seconds)
-                parts.append(f"{format_duration(remaining_rounds * mean_seconds)} left")
-                self._ends_at = time.time() + remaining_rounds * mean_seconds
+        if time_left := self.progress.describe_time_left(time.time()):
+            parts.append(time_left)
         problems = _list_problems(report)
-        if report.evaluations or problems or report.round % count_rounds_per_row(self._rounds or 1) == 0:
+        if report.evaluations or problems or report.round % count_rounds_per_row(self.progress.num_rounds or 1) == 0:
             self.log(" · ".join(parts))
         for problem in problems:
             self.log(f"  {problem}")
 
-    def _format_round(self, round: int) -> str:
-        if round == 0:
-            return "base"
-        return f"round {round}/{self._rounds}" if self._rounds else f"round {round}"
+    def _keep_refreshing(self) -> None:
+        while not self._is_closed.wait(REFRESH_INTERVAL_S):
+            with suppress(OSError):  # the next message reports a closed terminal in the main thread
+                self._refresh()
+
+    def _refresh(self) -> None:
+        with self._lock:
+            if path := os.environ.get(PROGRESS_FILE_ENV):
+                with suppress(StorageError):  # a display must not end the run
+                    write_file(Path(path), json.dumps(asdict(self.progress)).encode(), durable=False)
+            self._draw()
+
+    def _draw(self) -> None:
+        if not self.console.is_interactive:
+            if time.monotonic() - self._logged_at >= LOG_INTERVAL_S:
+                self.log(self.progress.describe(time.time()))
+        elif self.progress.stage == "load" and not self._live.is_started:
+            # A live display would hide the bars of downloads. They can overwrite this line instead.
+            self.console.print(self.progress.describe(time.time()), end="\r")
+        elif not self.console.quiet:
+            self._live.start()
+            self._live.refresh()
+
+    def _clear_line(self) -> None:
+        if self.console.is_interactive and not self._live.is_started:
+            self.console.erase_line()
+
+    def _render(self) -> Table:
+        progress = self.progress
+        row = Table(show_header=False, padding=(0, 1, 0, 0))
+        bar = ProgressBar(total=progress.total or None, completed=progress.done, width=8)
+        row.add_row(bar, progress.describe(time.time()) + self._loss)
+        return row
 
 
 class NotebookDisplay(TerminalDisplay, JupyterMixin):
@@ -178,38 +186,26 @@ class NotebookDisplay(TerminalDisplay, JupyterMixin):
     def __init__(self, config: RunConfig):
         super().__init__(Console(quiet=True), config)
         self._lines: list[str] = []
-        self._last_draw_time = 0.0
 
     def __enter__(self) -> Self:
         from IPython.display import display
 
         self._output = display(self, display_id=True)
-        return self
+        return super().__enter__()
 
     def __exit__(self, *error: object) -> None:
-        self._progress.update(self._task, visible=False)
+        super().__exit__(*error)
         self._draw()
-
-    def stage(self, round: int, name: str, total: int) -> None:
-        """Reset the progress bar for a new stage. See `Display.stage`."""
-        super().stage(round, name, total)
-        self._draw()
-
-    def advance(self, count: int = 1, metrics: Mapping[str, float] | None = None) -> None:
-        """Advance the progress bar. See `Display.advance`."""
-        super().advance(count, metrics)
-        if time.monotonic() - self._last_draw_time > REDRAW_INTERVAL_S:
-            self._draw()
 
     def log(self, message: str) -> None:
         """Show a message above the progress bar."""
         self._lines.append(message)
-        self._draw()
+        self._refresh()
 
     def _draw(self) -> None:
-        self._last_draw_time = time.monotonic()
         self._output.update(self)
 
     def __rich_console__(self, *_: object) -> Iterator[object]:
         yield from map(to_literal_text, self._lines)
-        yield self._progress
+        if not self._is_closed.is_set():
+            yield self._render()

@@ -10,7 +10,9 @@ from typing import Any
 
 from rich import console, status, table
 from rich.console import RenderableType
+from rich.control import Control
 from rich.logging import RichHandler
+from rich.segment import ControlType
 from rich.text import Text
 
 from raftdiff.core.errors import escape_control_characters
@@ -34,6 +36,10 @@ class Console(console.Console):
     def render_str(self, text: str, **options: Any) -> Text:
         """Render a string with its control characters escaped. See `rich.console.Console.render_str`."""
         return super().render_str(escape_control_characters(text), **options)
+
+    def erase_line(self) -> None:
+        """Erase the line from the cursor on."""
+        self.control(Control((ControlType.ERASE_IN_LINE, 0)))
 
     def status(self, status: RenderableType, **options: Any) -> Status:
         """Create a spinner whose message is shown literally. See `rich.console.Console.status`."""

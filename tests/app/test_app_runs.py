@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import sys
+import time
 import weakref
 from dataclasses import replace
 from itertools import pairwise
@@ -24,7 +26,7 @@ from raftdiff.app.models import ImageSettings, LoraFile, ModelManager
 from raftdiff.app.runs import RunFolder, RunIndex
 from raftdiff.app.state import AppConfig, AppState, load_app_state
 from raftdiff.app.tabs import pages
-from raftdiff.app.tabs.lora import LoraTab, describe_stage
+from raftdiff.app.tabs.lora import LoraTab
 from raftdiff.app.training.votes import save_blind_test
 from raftdiff.app.workspace import Workspace
 from raftdiff.config.loading import RUN_FORMAT, dump_saved_config
@@ -32,7 +34,7 @@ from raftdiff.config.schema import ModelConfig, RewardConfig
 from raftdiff.core.errors import ConfigError, ResumeError, ScoringError, WeightsError
 from raftdiff.core.types import Prompt
 from raftdiff.reporting.charts import build_round_curves
-from raftdiff.reporting.display import STAGE_FILE_ENV, create_display
+from raftdiff.reporting.display import PROGRESS_FILE_ENV, REFRESH_INTERVAL_S, create_display
 from raftdiff.storage.blind_votes import read_blind_test
 from raftdiff.storage.files import MANIFEST, publish_folder, verify_manifest, write_file
 from raftdiff.storage.lock import RunLock
@@ -212,14 +214,16 @@ def test_failed_run_shows_its_error(tab, monkeypatch):
 
 
 def test_stage_and_time_left_reach_the_app(tab, monkeypatch):
-    monkeypatch.setenv(STAGE_FILE_ENV, str(tab.queue.folder / "first" / "stage.json"))
-    run = tab.workspace.runs.open("first")
-    display = create_display(run.config)
-    display.on_round_end(replace(run.reports[1], costs=(replace(run.reports[1].costs[0], seconds=3 * 3600),)))
-    display.stage(2, "sample", 8)
-    assert describe_stage(tab.queue.read_stage("first")) == "Generating images · about 3 h left"
-    display.stage(0, "evaluate", 8)  # the base model's part of the final evaluation
-    assert describe_stage(tab.queue.read_stage("first")).startswith("Comparing the LoRA")
+    monkeypatch.setenv(PROGRESS_FILE_ENV, str(tab.queue.folder / "first" / "progress.json"))
+    monkeypatch.setattr(tab.queue, "_list_running", lambda: {"cpu": "first"})
+    with create_display(tab.workspace.runs.open("first").config) as display:
+        display.on_forecast(3 * 3600, 3 * 3600, is_final=False)
+        display.stage(1, "sample", 8)
+        display.advance(4)
+        time.sleep(3 * REFRESH_INTERVAL_S)
+        page = show(tab, "first")
+    assert re.search(r"generating 4/8 \(0:0\d\) · about 3 h left", page)
+    assert 'max="8" value="4"' in page
 
 
 def test_selecting_a_model_frees_the_previous_one(tab, tmp_path):

@@ -20,27 +20,13 @@ from raftdiff.storage.metrics import read_finished_reports
 from support.cli import run_cli
 from support.tiny_runs import (
     RecordingDisplay,
-    ThreeWeights,
+    SlowWeights,
     make_three_weights_run,
     make_tiny_config,
     read_exported_adapter,
 )
 
 pytestmark = pytest.mark.integration
-
-
-class SlowWeights(ThreeWeights):
-    """Takes a second for each sample that it generates or trains on."""
-
-    seconds = 0.0
-
-    def sample(self, prompts, seeds, **options):
-        self.seconds += len(prompts)
-        return super().sample(prompts, seeds, **options)
-
-    def per_sample_loss(self, samples, noise):
-        self.seconds += len(samples)
-        return super().per_sample_loss(samples, noise)
 
 
 @pytest.fixture

@@ -46,7 +46,8 @@ def test_progress_shows_gain_and_eta(result_and_output):
     gain = result_and_output[0].reports[1].evaluations[0].gains["reward"]
     assert f"reward {format_interval(gain)[0]} " in first
     assert first.endswith(" left")
-    assert second.startswith("round 2/2") and "left" not in second
+    assert second.startswith("round 2/2")
+    assert second.endswith(" left")  # the final evaluation follows
 
 
 @pytest.mark.integration
@@ -124,5 +125,5 @@ def test_notebook_progress_shows_stage_and_keeps_lines(tmp_path, monkeypatch):
         display.log("half </div> done")
         display.advance(3, {"loss": 0.25})
         display.stage(1, "train", 2)
-    assert "round 1/2 · score by &lt;b&gt;" in outputs[0] and "0/4" in outputs[0]
+    assert "round 1/2 · score by &lt;b&gt; 0/4" in outputs[0]
     assert "half &lt;/div&gt; done" in outputs[-1] and "round" not in outputs[-1]

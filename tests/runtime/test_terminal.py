@@ -11,14 +11,13 @@ from types import SimpleNamespace
 
 import pytest
 import rich.console
-from rich.progress import Progress
 
 from raftdiff import build
 from raftdiff.cli.feedback import build_label_counts_table
 from raftdiff.cli.main import main
 from raftdiff.core.errors import ConfigError, escape_control_characters
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.reporting.display import TerminalDisplay, _PaceColumn
+from raftdiff.reporting.display import TerminalDisplay
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.runtime.terminal import Console, LogHandler, Table, to_literal_text
 from raftdiff.workflows.feedback import LabelCounts
@@ -86,7 +85,7 @@ def test_reward_labels_in_progress_are_literal(tmp_path, label):
         with TerminalDisplay(console, make_tiny_config(tmp_path)) as display:
             display.stage(1, f"score by {label}", 4)
             display.advance(2, {"loss": 1.0})
-            display._progress.refresh()
+            display._refresh()
             display.on_round_end(SimpleNamespace(**{**vars(report), "evaluations": named}))
             display.log(f"saved {label}")
         assert f"score by {escape_control_characters(label)}" in read_output(console)
@@ -96,10 +95,12 @@ def test_reward_labels_in_progress_are_literal(tmp_path, label):
 
 def test_progress_with_lost_samples_fits_80_columns(tmp_path):
     console = Console(file=io.StringIO(), width=200)
-    TerminalDisplay(console, make_tiny_config(tmp_path, rounds=240)).on_round_end(make_round_report(120))
+    display = TerminalDisplay(console, make_tiny_config(tmp_path, rounds=240))
+    display.on_forecast(100 * 60, 3.5 * 3600, is_final=False)
+    display.on_round_end(make_round_report(120))
     summary, failed, skipped = read_output(console).splitlines()
     assert len(summary) <= 80
-    assert "3 h 1 min" in summary  # 120 rounds of 90.5 s
+    assert summary.endswith("100 min to 3.5 h left")
     assert "1 of 16" in failed
     assert "2 of 16" in skipped
 
@@ -115,17 +116,6 @@ def test_unscored_held_out_samples_are_reported(tmp_path):
         result = run_rounds(build(config, pipeline=make_tiny_pipeline(), rewards=rewards, display=display))
     assert read_output(console).count("1 of 4 held-out samples lack a score") == 2
     assert "In round 1, 1 held-out samples lack a score" in result.report_path.read_text(encoding="utf-8")
-
-
-@pytest.mark.parametrize(("seconds", "shown"), [(8, "4.0 s each"), (1, "")])
-def test_progress_bar_shows_time_per_slow_sample(seconds, shown):
-    now = 0
-    progress = Progress(get_time=lambda: now)
-    task = progress.add_task("score", total=8)
-    for _ in range(2):
-        now += seconds
-        progress.advance(task, 2)
-    assert str(_PaceColumn().render(progress.tasks[0])) == shown
 
 
 def test_label_table_is_literal():
@@ -157,9 +147,6 @@ def test_rich_markup_apis_are_not_used_directly():
     for folder in ("raftdiff", "pipelines", "reward_models", "app", "tools", "benchmarks", "examples"):
         for path in sorted((ROOT / folder).rglob("*.py")):
             found = set(re.findall(r"^\s*(?:from|import) (rich\S*)", path.read_text(encoding="utf-8"), re.MULTILINE))
-            allowed = {"display.py": {"rich.jupyter", "rich.progress"}, "terminal.py": found}.get(path.name, set())
+            progress_bar = {"rich.jupyter", "rich.live", "rich.progress_bar"}
+            allowed = {"display.py": progress_bar, "terminal.py": found}.get(path.name, set())
             assert found <= allowed, path
-    columns = re.findall(
-        r"TextColumn\((.*)\)", (ROOT / "raftdiff" / "reporting" / "display.py").read_text(encoding="utf-8")
-    )
-    assert columns and all("markup=False" in column for column in columns)

@@ -168,6 +168,20 @@ def make_tiny_pipeline() -> Any:
     return copy.deepcopy(_build_pipeline())
 
 
+class SlowWeights(ThreeWeights):
+    """Takes a second for each sample that it generates or trains on."""
+
+    seconds = 0.0
+
+    def sample(self, prompts, seeds, **options):
+        self.seconds += len(prompts)
+        return super().sample(prompts, seeds, **options)
+
+    def per_sample_loss(self, samples, noise):
+        self.seconds += len(samples)
+        return super().per_sample_loss(samples, noise)
+
+
 def make_tiny_config(output: Path, **settings: Any) -> RunConfig:
     """Configure two rounds of 4 prompts x 2 samples in batches of 4, and 3 steps each. `settings` are merged in."""
     plain: dict[str, Any] = {

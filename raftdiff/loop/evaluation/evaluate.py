@@ -181,8 +181,7 @@ class _Evaluator:
 
     def evaluate(self, round: int, base: Sequence[Evaluation] = ()) -> list[Evaluation]:
         """Evaluate the policy as it is now at each scale, with its gains over `base`, which is empty in round 0."""
-        steps_per_job = 1 + len(self.trained) + len(self.held_out)  # each is generated, then scored by each reward
-        with self.context.stage(round, "evaluate", len(self.jobs) * steps_per_job * len(self.scales)):
+        with self.context.cost_tracker.stage("evaluate"):
             return [
                 self._evaluate_at(scale, round, base[index] if base else None)
                 for index, scale in enumerate(self.scales)
@@ -193,6 +192,7 @@ class _Evaluator:
         config = context.config
         rewards = [*self.trained, *self.held_out]
         store = context.open_evaluation_store(self.folder, scale)
+        context.display.stage(round, "evaluate", len(self.jobs))
         use_cache = context.cache_base_images if base is None else None
         with use_cache(context, self.jobs, store, scale) if use_cache else nullcontext():
             samples = run_jobs(context, self.policy, self.jobs, store, round, rewards=rewards, guidance_scale=scale)
@@ -202,6 +202,8 @@ class _Evaluator:
         if base is None:
             check_any_valid(samples)
 
+        has_log_ratios = base is not None and self.policy.modality == "text"
+        context.display.stage(round, "score held-out", len(samples) * (len(rewards) + has_log_ratios))
         features = next((weighted.reward.features for weighted in rewards if weighted.reward.features), None)
         collector = DistanceCollector(samples, features and BatchedFeatures(features, config.sampling.batch_size))
         values = compute_reward_values(context, samples, rewards, store, round, on_read=collector.add)

@@ -26,12 +26,12 @@ from raftdiff.loop.folder.checkpointing import load_export_adapter
 from raftdiff.loop.generation import make_evaluation_jobs, run_jobs
 from raftdiff.loop.reward_values import compute_reward_values
 from raftdiff.loop.run import Run, Session
+from raftdiff.loop.time_left import count_final_samples, show_final_time_left, show_time_left
 from raftdiff.runtime.batches import explain_out_of_memory
 from raftdiff.runtime.distributed import detect_lost_peers, shared_temporary_directory
 from raftdiff.runtime.interrupts import handle_stop_signals
 from raftdiff.storage.metrics import write_final_evaluation
 from raftdiff.storage.samples import SampleStore
-from raftdiff.verdict.evaluation import count_samples
 from raftdiff.verdict.sequential import choose_next_look, list_full_size_looks, list_other_looks, needs_fresh_seeds
 from raftdiff.verdict.verdict import collect_evidence
 
@@ -44,6 +44,7 @@ FRESH_SEED_OFFSET = 2**33
 def complete_last_report(session: Session, reports: list[RoundReport]) -> None:
     """Add the evaluations that are due only at the end of a run to its last report, in place."""
     if not reports[-1].evaluations:  # the round was not known to be the last one when it was published
+        show_time_left(session.run, reports, has_stopped=True)
         reports[-1] = evaluate_last_round(session, reports)
     run = session.run
     final = collect_evidence(run.config, reports)
@@ -54,17 +55,14 @@ def complete_last_report(session: Session, reports: list[RoundReport]) -> None:
         del final["held-out"]
 
     def has_time_for(part: FinalPart, num_seeds: int) -> bool:
-        latest = reports[-1].final.get(part, chosen)
-        samples_per_seed = sum(map(count_samples, (*latest.base, *latest.aligned))) / latest.seeds_per_prompt
-        num_stored_seeds = latest.seeds_per_prompt if part in reports[-1].final else 0
-        if part == "full-size":
-            samples_per_seed *= count_full_size_ratio(run.config)
-        return time_limit.get_seconds_left_after(run, reports, samples_per_seed * (num_seeds - num_stored_seeds)) >= 0
+        stored = reports[-1].final.get(part)
+        num_samples = count_final_samples(run, {part: num_seeds - (stored.seeds_per_prompt if stored else 0)})
+        return time_limit.get_seconds_left_after(run, reports, num_samples) >= 0
 
     session.release_learner()  # larger images need its memory
     run.policy.load_adapter(load_export_adapter(session.checkpoints.load(chosen.round)))
     parts = _Parts(run, session.context, session.folder, chosen.round)
-    for part, pair in _take_remaining_looks(parts, final, has_time_for):
+    for part, pair in _take_remaining_looks(parts, final, has_time_for, partial(show_final_time_left, run, reports)):
         last = reports[-1]
         pair = _keep_side_metrics(pair, chosen) if part == "held-out" else pair
         reports[-1] = replace(last, final={**last.final, part: pair}, costs=(*last.costs, *session.collect_costs()))
@@ -107,6 +105,7 @@ def _take_remaining_looks(
     parts: _Parts,
     taken: Mapping[FinalPart, PairedEvaluation],
     has_time_for: Callable[[FinalPart, int], bool] = lambda part, num_seeds: True,
+    before_look: Callable[[Mapping[FinalPart, PairedEvaluation], FinalPart, int], None] = lambda *look: None,
 ) -> Iterator[tuple[FinalPart, PairedEvaluation]]:
     """Yield the first look at each part that `taken` lacks, and then further ones, which only take spare time."""
     run = parts.run
@@ -117,7 +116,10 @@ def _take_remaining_looks(
     }
     latest = dict(taken)
     for part, num_seeds in first_seeds.items():
-        if part not in taken and (pair := parts.evaluate(part, num_seeds)):
+        if part in taken:
+            continue
+        before_look(latest, part, num_seeds)
+        if pair := parts.evaluate(part, num_seeds):
             latest[part] = pair
             yield part, pair
 
@@ -129,6 +131,7 @@ def _take_remaining_looks(
                 run.display.log(f"the result is not clear, but the time is up; measure it with `{hint}`")
                 return
             run.display.log(f"the result is not clear yet, so each prompt gets {next_seeds} seeds")
+            before_look(latest, part, next_seeds)
             larger = parts.evaluate(part, next_seeds)
             if larger is None or pair.aligned[0].per_sample.keys() - larger.aligned[0].per_sample.keys():
                 break  # a reward has failed since the last look, whose findings must not be lost
@@ -209,8 +212,12 @@ class _Parts:
         self._log(f"on {len(run.other_prompts)} prompts of other kinds")
         jobs = make_evaluation_jobs(run.other_prompts, num_seeds, seed=self._seed, sizes=run.config.sampling.sizes)
         store = context.open_evaluation_store(RunPaths(self.folder).final / "other-prompts", self._first_scale)
-        generate = partial(run_jobs, context, run.policy, jobs, store, guidance_scale=self._first_scale)
-        with context.stage(self.round, "evaluate", 2 * len(jobs) * (1 + len(run.rewards) + len(run.held_out_rewards))):
+
+        def generate(round: int) -> list[Sample]:
+            context.display.stage(round, "evaluate", len(jobs))
+            return run_jobs(context, run.policy, jobs, store, round, guidance_scale=self._first_scale)
+
+        with context.cost_tracker.stage("evaluate"):
             with run.policy.reference():
                 base_samples = generate(0)
             if all(sample.invalid_reason for sample in base_samples):
@@ -238,7 +245,10 @@ def _find_usable_rewards(
     rewards = [each for each in (*run.rewards, *run.held_out_rewards) if not isinstance(each.reward, ReferenceReward)]
 
     def score(rewards: Sequence[WeightedReward]) -> set[str]:
-        values = {round: compute_reward_values(context, each, rewards, store, round) for round, each in samples.items()}
+        values = {}
+        for round, each in samples.items():
+            context.display.stage(round, "score held-out", len(each) * len(rewards))
+            values[round] = compute_reward_values(context, each, rewards, store, round)
         return {name for name, value_N in values[0].items() if not value_N.isnan().all()}
 
     with suppress(ScoringError):

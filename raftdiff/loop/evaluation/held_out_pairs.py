@@ -64,7 +64,7 @@ def _compute_margins(run: Run, context: Context) -> np.ndarray:
         [pair] = read_examples([pairs[index]])
         seed = derive_sample_seed(run.config.seed, 0, HELD_OUT_PAIRS, index)
         margin = _compute_margin(run.policy, pair, seed, context.batcher)
-        run.display.advance(1)
+        context.advance(1)
         return margin
 
     indices = range(len(pairs))

@@ -27,6 +27,7 @@ from raftdiff.functional.objectives import compute_evaluation_scores
 from raftdiff.functional.selection import find_tied_prompts
 from raftdiff.loop.budget import count_rounds_per_checkpoint, ends_block, get_stop_reason
 from raftdiff.loop.run import Run, Session
+from raftdiff.loop.time_left import show_time_left
 from raftdiff.reporting.model_card import (
     build_modelspec,
     build_provenance,
@@ -203,6 +204,7 @@ def publish_round(session: Session, report: RoundReport, earlier: Sequence[Round
         session.remote_copy.update()
     session.wait_for_everyone()
 
+    show_time_left(run, reports, has_stopped=is_last)
     display_round(run, report, earlier)
     if report.evaluations:
         fault = find_fault(History.from_reports(run.config, reports), report.round)
@@ -310,6 +312,7 @@ def finish_run(session: Session, reports: Sequence[RoundReport], *, failed_stage
         The result. In the main process, its `notes` list any problems with the export, model card and report.
     """
     run = session.run
+    run.display.stage(reports[-1].round, "export", 3)
     result = _build_result(run, reports)
     if result.exported.round:  # otherwise no round was evaluated, and the policy keeps its adapter
         checkpoint = session.checkpoints.load(result.exported.round)
@@ -321,9 +324,12 @@ def finish_run(session: Session, reports: Sequence[RoundReport], *, failed_stage
         session.check_lock()
         # The folder `lora` comes second, because it marks the run as finished.
         result = replace(result, comfyui_path=_export_for_comfyui(session, result.exported.round, notes.append))
+        run.display.advance()
         notes += _export_adapter(run, result, session.open_evaluation_store(), failed_stage)
+        run.display.advance()
         with _log_write_errors("the report", notes.append):
             write_run_report(result, session.store, session.open_evaluation_store(), warn=run.display.log)
+        run.display.advance()
         for note in notes:
             run.display.log(note)
     session.wait_for_everyone()

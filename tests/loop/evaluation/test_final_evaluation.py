@@ -175,7 +175,7 @@ def test_final_evaluation_has_a_file_of_its_own_which_resuming_repairs(tmp_path)
 
 def test_looks_that_exceed_the_time_limit_are_left_for_a_resume(tmp_path, monkeypatch):
     # The limit has time for 47 samples: for the first look of 32, and the second, but not for the last of 48.
-    monkeypatch.setattr(time_limit, "_estimate_sample_seconds", lambda reports: 1200.0)
+    monkeypatch.setattr(time_limit, "estimate_sample_seconds", lambda reports: 1200.0)
     config = configure(tmp_path, num_interim_prompts=4)
     limited = make_run(config.model_copy(update={"minutes": 1000}), noise)
     result = run_rounds(limited)

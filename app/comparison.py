@@ -85,11 +85,7 @@ class ComparisonSettings(BaseConfig):
         return variants
 
     def for_image(self, prompt: str, seed: int, name: str) -> ComparisonSettings:
-        """Narrow the comparison down to one of its images.
-
-        Returns:
-            Settings that reproduce the image next to the base model's.
-        """
+        """Return the settings that reproduce one image of the comparison, next to the base model's."""
         loras = (name,) if name in self.loras else ()
         mix = {} if loras or name == BASE else self.mix
         return self.model_copy(update={"prompts": (prompt,), "seeds": (seed,), "loras": loras, "mix": mix})
@@ -124,13 +120,7 @@ class ComparisonSettings(BaseConfig):
 
     @staticmethod
     def from_query(query: str) -> ComparisonSettings | None:
-        """Parse settings from a URL query string.
-
-        Args:
-            query: the result of `to_query`. Unknown parameters are ignored.
-
-        Returns:
-            The settings, or None if the query has no `prompt` parameter.
+        """Parse the result of `to_query`, ignoring unknown parameters. Returns None if it has no `prompt`.
 
         Raises:
             ConfigError: the query is too long, or a setting is invalid.
@@ -176,13 +166,7 @@ def fill_image_settings(
 ) -> ComparisonSettings:
     """Fill in the steps, guidance and image size that a request does not name.
 
-    Args:
-        settings: the settings of the request.
-        models: the app's models.
-        defaults: the values to use unless a run trained one of the request's LoRAs. Then the first such run has them.
-
-    Returns:
-        A copy of the settings.
+    They are those of the first run that trained one of its LoRAs, or else `defaults`.
 
     Raises:
         ConfigError: a LoRA is unknown.
@@ -197,14 +181,7 @@ def fill_image_settings(
 
 
 def parse_integers(text: str, setting: str) -> list[int]:
-    """Parse a list of non-negative integers and inclusive ranges.
-
-    Args:
-        text: items separated by commas or spaces.
-        setting: the name of the field, for error messages.
-
-    Returns:
-        The integers in order, with ranges expanded.
+    """Parse non-negative integers and inclusive ranges, separated by commas or spaces, from the field `setting`.
 
     Raises:
         ConfigError: an item is malformed, or a range is descending or longer than `MAX_RANGE_LENGTH`.
@@ -247,11 +224,6 @@ def generate_comparison(
 ) -> Iterator[list[ComparisonRow]]:
     """Generate and score the images of a comparison. The device is released after each prompt.
 
-    Args:
-        settings: the prompts, seeds and models to compare.
-        models: the app's models.
-        on_status: called with the progress.
-
     Yields:
         All rows generated so far, after each prompt.
 
@@ -284,14 +256,7 @@ def generate_comparison(
 def make_progress_callback(on_status: StatusFn, description: str, task_index: int, num_tasks: int) -> ProgressFn:
     """Create a callback that reports the denoising steps of one task as progress of the whole request.
 
-    Args:
-        on_status: called with a message and the completed fraction of the request.
-        description: the words after "Generating" in the message.
-        task_index: the index of this task, from 0.
-        num_tasks: the number of tasks in the request.
-
-    Returns:
-        The `progress` argument for `ModelManager.generate`.
+    `description` has the words after "Generating" in the message, and `task_index` starts at 0.
     """
 
     def progress(done: int, total: int) -> None:
@@ -359,11 +324,7 @@ def create_archive(settings: ComparisonSettings, rows: Sequence[ComparisonRow], 
 
 
 def iter_image_records(rows: Sequence[ComparisonRow]) -> Iterator[tuple[dict[str, object], GeneratedImage]]:
-    """Iterate over the images of a comparison.
-
-    Yields:
-        The JSON-serializable metadata of each image, and the image.
-    """
+    """Yield the JSON-serializable metadata of each image of a comparison, and the image."""
     for row in rows:
         for name, image in row.images.items():
             record: dict[str, object] = {

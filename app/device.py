@@ -38,11 +38,7 @@ def ignore_status(text: str, fraction: float) -> None:
 
 
 class DeviceQueue:
-    """The queue for one device.
-
-    Args:
-        max_waiting: the maximum number of requests that wait while another one runs.
-    """
+    """The queue for one device, in which up to `max_waiting` requests wait while another one runs."""
 
     def __init__(self, max_waiting: int = 8):
         self.max_waiting = max_waiting
@@ -68,10 +64,7 @@ class DeviceQueue:
 
     @contextmanager
     def acquire(self, on_status: StatusFn = ignore_status) -> Iterator[None]:
-        """Context manager that waits for the device and holds it.
-
-        Args:
-            on_status: called repeatedly with the position in the queue while waiting.
+        """Context manager that waits for the device and holds it. `on_status` gets the position in the queue.
 
         Raises:
             QueueFullError: `max_waiting` requests are already waiting.
@@ -104,22 +97,14 @@ class DeviceQueue:
         return self._executor.submit(context.run, function).result()
 
     def close(self, timeout_s: float = 20.0) -> None:
-        """Cancel all requests and wait for them to stop, because torch aborts if Python exits during a computation.
-
-        Args:
-            timeout_s: the maximum time to wait, in seconds.
-        """
+        """Cancel all requests and wait for them, because torch aborts if Python exits during a computation."""
         self.closed = True
         with self._changed:
             self._changed.wait_for(lambda: not self._tickets, timeout_s)
 
 
 class SessionRequests:
-    """Tracks the active request of each browser session.
-
-    Args:
-        page: the page. Closing it in the browser cancels that session's request.
-    """
+    """Tracks the active request of each browser session. Closing `page` in a browser cancels its request."""
 
     def __init__(self, page: gr.Blocks) -> None:
         self._current: dict[str | None, object] = {}
@@ -127,9 +112,6 @@ class SessionRequests:
 
     def start(self, request: gr.Request) -> StatusFn:
         """Register a request, and cancel the session's previous one.
-
-        Args:
-            request: identifies the session.
 
         Returns:
             A callback that updates the progress bar, and raises `Cancelled` once the request is canceled.

@@ -22,16 +22,11 @@ from raftdiff.storage.samples import SampleStore, open_evaluation_store
 
 T = TypeVar("T")
 
-MAX_PROMPTS = 4  # displayed per run
 MAX_DEPTH = 2  # of the search for runs: `raftdiff compare` puts its runs in a subfolder
 
 
 class RunIndex:
-    """Lists and opens the runs in a folder.
-
-    Args:
-        folder: the folder to search. A run's name is its path relative to this folder.
-    """
+    """Lists and opens the runs in a folder. A run's name is its path relative to that folder."""
 
     def __init__(self, folder: Path):
         self.folder = folder
@@ -49,16 +44,18 @@ class RunIndex:
         return [file for pattern in patterns for file in self.folder.glob(pattern)]
 
     def open(self, name: str) -> RunFolder:
-        """Open a run.
-
-        Args:
-            name: one of `names()`. Anything else is rejected before it is used as a path.
+        """Open one of `names()`. Anything else is rejected before it is used as a path.
 
         Raises:
             ConfigError: there is no such run, or its config.yaml cannot be read.
         """
         get_by_name("run", name, dict.fromkeys(self.names()))
         return RunFolder(self.folder / name, name)
+
+    def get_preview_version(self, name: str) -> int:
+        """Return a number that changes with the preview image of a run, or 0 if it has none."""
+        path = self.folder / name
+        return get_mtime(path / f"{path.name}.png")
 
     def iter_readable(self, warnings: list[str]) -> Iterator[RunFolder]:
         """Open all runs, the newest first. For one that cannot be read, append a message to `warnings` instead."""
@@ -147,25 +144,6 @@ class RunFolder:
         if self.evaluated:
             return open_evaluation_store(self.path, self.evaluated[0].evaluations[0].guidance_scale)
         return SampleStore(next(iter(self.paths.list_evaluations()), self.paths.evaluation))
-
-    def list_samples_by_round(self) -> tuple[list[int], list[tuple[str, list[Sample | None]]]]:
-        """Follow one seed of the first `MAX_PROMPTS` held-out prompts through the evaluated rounds.
-
-        Returns:
-            The round numbers, and for each prompt its text and one sample per round (None if it is not stored).
-        """
-        store = self._evaluation_store
-        rounds = [report.round for report in self.evaluated]
-        # Keyed by id, because prompts with the same text can have different input images.
-        samples_by_prompt: dict[str, dict[int, Sample]] = {}
-        for round in rounds:
-            for sample in store.list_samples(round):
-                samples_by_prompt.setdefault(sample.prompt.id, {}).setdefault(round, sample)
-        rows = []
-        for by_round in list(samples_by_prompt.values())[:MAX_PROMPTS]:
-            text = next(iter(by_round.values())).prompt.text
-            rows.append((text, [by_round.get(round) for round in rounds]))
-        return rounds, rows
 
 
 def get_mtime(path: Path) -> int:

@@ -82,15 +82,17 @@ class Workspace:
             self._uploads = []
             self.vote_on(None)
 
-    def vote_on(self, run: str | None, prompts: Sequence[str] = ()) -> None:
+    def vote_on(self, run: str | None, prompts: Sequence[str] = (), name: str = "votes") -> None:
         """Choose what the arena shows after the next `refresh`.
 
         Args:
             run: the name of a run on votes, `BASE`, or None for the newest such run.
             prompts: the prompts. Defaults to those of the run, or of the model.
+            name: that of the first LoRA from the votes.
         """
         self._vote_run = run
         self._vote_prompts = list(prompts)
+        self.vote_name = name
 
     def load(self) -> Arena:
         """Return the arena of the selected model, which is loaded if needed. Callers must not keep it.

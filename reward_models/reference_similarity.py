@@ -172,6 +172,6 @@ class ReferenceSimilarityReward(ReferenceReward):
             held_out_index, train_index = divmod(int(cosine_HT.argmax()), len(train))
             logger.warning(
                 "the held-out example %s is nearly the same as %s, so it is no independent judge: remove one of them",
-                self.references.held_out[held_out_index].path,
-                train[train_index].path,
+                self.references.held_out[held_out_index].path.name,
+                train[train_index].path.name,
             )

@@ -35,6 +35,7 @@ from . import pages
 from .gallery import GallerySection
 from .widgets import (
     PRIVATE_EVENT,
+    EventOptions,
     Form,
     Updates,
     create_action,
@@ -51,6 +52,7 @@ UPDATE_URL_JS = """(link) => {
   if (link && document.body.dataset.tab === "compare") history.replaceState(null, "", link);
 }"""
 HINT = "Every model starts from the same noise, so all differences come from the model."
+STRENGTH_HINT = "Strength: move it to add an image. Several LoRAs mix."
 
 
 @dataclass(frozen=True)
@@ -82,6 +84,9 @@ class CompareTab:
                 self._build_form()
             with gr.Column(scale=2, min_width=320, elem_id="rd-results"):
                 self.status = create_html(id="rd-compare-status")
+                with gr.Row(elem_id="rd-mix"):
+                    style: EventOptions = {"step": 0.05, "info": STRENGTH_HINT, "min_width": 260, "visible": False}
+                    self.weights = [gr.Slider(-2, 2, 0, elem_id=f"rd-weight-{i}", **style) for i in range(MAX_SLIDERS)]
                 self.results = create_html(id="rd-board")
                 self.download = gr.DownloadButton("Download images and settings", visible=False, elem_id="rd-archive")
         with gr.Accordion("Gallery of earlier images", open=False, elem_id="rd-gallery-section") as accordion:
@@ -89,7 +94,9 @@ class CompareTab:
         self.link = gr.Textbox(visible=False)
         self.shown_model = gr.State(None)
         self.requests = SessionRequests(page)
-        form = {*self.fields, self.shown_model}
+        fields = [self.prompts, self.seeds, self.loras, *self.weights]
+        fields += [self.steps, self.guidance, self.width, self.height, self.best_of, self.rank_by]
+        form = {*fields, self.lora_names, self.shown_model}
         outputs = [self.status, self.results, self.link, self.download]
         options = progress_options(self.status)
 
@@ -114,8 +121,8 @@ class CompareTab:
             event.success(None, self.link, None, js=UPDATE_URL_JS)
             finish_action(event)
         finish_action(self.cancel_button.click(self.requests.stop, None, None, **PRIVATE_EVENT))
-        edits = [on_edit(field) for field in self.fields if not isinstance(field, gr.State)]
-        gr.on(edits, self._save, form, None, trigger_mode="always_last", **PRIVATE_EVENT)
+        gr.on([on_edit(field) for field in fields], self._save, form, None, trigger_mode="always_last", **PRIVATE_EVENT)
+        self.loras.input(self._show_sliders, form, self.weights, trigger_mode="always_last", **PRIVATE_EVENT)
         self.file.upload(self._add_file, [self.file, self.loras], [*form, self.file, self.status], **PRIVATE_EVENT)
 
     def _build_form(self) -> None:
@@ -127,9 +134,6 @@ class CompareTab:
         with gr.Row():
             self.generate_button = create_action("Generate", id="rd-draw", variant="primary")
             self.cancel_button = create_action("Cancel", id="rd-cancel")
-        with gr.Accordion("LoRA strength", open=False, elem_id="rd-mix"):
-            create_html(pages.render_status("Adds an image with these strengths. Several LoRAs mix."), id="rd-mix-hint")
-            self.weights = [gr.Slider(-2, 2, 0, step=0.05, elem_id=f"rd-weight-{i}") for i in range(MAX_SLIDERS)]
         with gr.Accordion("Grid for the first prompt and LoRA", open=False, elem_id="rd-grid"):
             self.axes = [
                 gr.Dropdown(list(AXES), value=WEIGHT, label="Columns", elem_id="rd-x"),
@@ -150,8 +154,6 @@ class CompareTab:
             self.reward = gr.Dropdown(rewards, value=None, label="Score with another reward", elem_id="rd-reward")
             self.best_of = gr.Slider(1, 16, 1, step=1, label="Best of N", elem_id="rd-best-of")
             self.rank_by = gr.Dropdown([], label="Rank by")
-        self.fields = [self.prompts, self.seeds, self.loras, self.lora_names, *self.weights]
-        self.fields += [self.steps, self.guidance, self.width, self.height, self.best_of, self.rank_by]
 
     # -- the form -------------------------------------------------------------------------------------------------
 
@@ -168,8 +170,8 @@ class CompareTab:
             return {self.pending: None, self.shown_model: None, self.results: pages.render_placeholder(str(error))}
         settings = ComparisonSettings.from_query(link.removeprefix("?"))
         if run and run.lora:
-            _, rows = run.list_samples_by_round()
-            prompts = tuple(text[:1000] for text, _ in rows[:1]) or workspace.defaults.prompts
+            pairs = run.result.list_pairs(1) if run.result else []
+            prompts = tuple(sample.prompt.text[:1000] for sample, _ in pairs) or workspace.defaults.prompts
             changes = {"prompts": prompts, "loras": (models.find_lora_name(run.lora),)}
             settings = workspace.defaults.model_copy(update=changes | asdict(get_image_settings(run.config)))
         if settings is None and shown_model == models.model.path:
@@ -184,7 +186,7 @@ class CompareTab:
             settings = draft = (draft or workspace.defaults).model_copy(update={"loras": tuple(newest[:3]), "mix": {}})
         updates = self._fill_form(models, draft or settings)
         if run:
-            return updates | {self.pending: _Board(settings), self.results: ""}
+            return updates | {self.pending: _Board(settings), self.results: pages.render_placeholder("Generating")}
         if latest and settings == latest.settings:
             updates.update(zip(self.axes, latest.axes, strict=False))
             return updates | {self.pending: latest, self.results: ""}
@@ -215,9 +217,14 @@ class CompareTab:
         ticked = [name for name in names if name in selected]
         updates: Updates = {slider: gr.Slider(value=0, visible=False) for slider in self.weights}
         for slider, name in zip(self.weights, names, strict=False):
-            updates[slider] = gr.Slider(value=mix.get(name, 0), label=name, visible=True)
+            updates[slider] = gr.Slider(value=mix.get(name, 0), label=name, visible=name in ticked or name in mix)
         choices = gr.CheckboxGroup(names, value=ticked, visible=bool(names))
         return updates | {self.lora_names: names, self.loras: choices}
+
+    def _show_sliders(self, form: Form) -> Updates:
+        """Show the sliders of the LoRAs that are ticked or in the mix."""
+        sliders = zip(form[self.lora_names], self.weights, strict=False)
+        return {slider: gr.Slider(visible=name in form[self.loras] or form[slider] != 0) for name, slider in sliders}
 
     def _save(self, form: Form) -> None:
         with suppress(ConfigError):  # Generate reports it

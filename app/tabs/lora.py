@@ -15,7 +15,6 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.loop.folder.new_run_advice import check_run_format
 from raftdiff.reporting.charts import draw_charts
 from raftdiff.reporting.images import view_pair
-from raftdiff.reporting.report import sum_stage_costs
 from raftdiff.reward_models.preferences.votes import describe_vote_model
 from raftdiff.storage.blind_votes import read_blind_test
 
@@ -44,6 +43,7 @@ class LoraTab:
 
     def build(self, opener: gr.Button) -> None:
         """Add the tab's components and events to the page."""
+        self.names = create_html(id="rd-names")
         self.summary = create_html(pages.render_status("Loading…"), id="rd-lora", js_on_load=SELECT_JS)
         self.details = create_html(id="rd-run")
         with gr.Accordion("Log", open=False, elem_id="rd-log-section"):
@@ -53,7 +53,7 @@ class LoraTab:
         opener.click(  # app.js repeats it while the tab is open
             self._refresh,
             [link, self.signature],
-            [self.summary, self.details, self.log, self.signature],
+            [self.names, self.summary, self.details, self.log, self.signature],
             js="() => [location.search, null]",
             trigger_mode="always_last",
             **PRIVATE_EVENT,
@@ -67,14 +67,16 @@ class LoraTab:
         if params.get("tab") != "lora":
             return {self.signature: gr.skip()}
         names = self.workspace.list_run_names()
-        cleared: Updates = {self.details: "", self.log: "", self.signature: None}
         if not names:
-            return cleared | {self.summary: pages.render_placeholder("No LoRAs yet", "Train one under New LoRA.")}
+            return {self.summary: pages.render_placeholder("No LoRAs yet", "Train one under New LoRA.")}
         name = params.get("run", names[0])
+        previews = {other: self.workspace.runs.get_preview_version(other) for other in names}
+        links = pages.render("names", previews=previews, name=name, download=DOWNLOAD_URL)
         try:
             run = self._open(name)
             output = self.queue.read_output(name) if name in self.queue.list_runs() else ""
             updates: Updates = {
+                self.names: links,
                 self.summary: self._render_summary(name, run),
                 self.log: pages.render("log", text=output),
             }
@@ -86,7 +88,8 @@ class LoraTab:
                 updates |= {self.details: render_details(run, is_training) if run else "", self.signature: signature}
             return updates
         except Exception as error:  # one broken folder must not hide the others
-            return cleared | {self.summary: pages.render("names", names=names, name=name) + pages.render_error(error)}
+            cleared: Updates = {self.details: "", self.log: "", self.signature: None}
+            return cleared | {self.names: links, self.summary: pages.render_error(error)}
 
     def _open(self, name: str) -> RunFolder | None:
         """Open a run, or return None if it has no folder yet."""
@@ -100,12 +103,11 @@ class LoraTab:
         is_tested = blind_test and run and run.result and blind_test.round == run.result.verdict.round
         return pages.render(
             "lora",
-            names=self.workspace.list_run_names(),
             name=name,
             run=run,
             status=status,
             is_queued=is_queued,
-            progress=self.queue.read_progress(name) if is_queued else None,
+            progress=self.queue.read_progress(name),
             now=time.time(),
             error=self.queue.read_output(name).strip().splitlines()[-3:] if status == "failed" else [],
             has_votes=run and get_goal(run.config) == "votes",
@@ -139,14 +141,13 @@ class LoraTab:
 
 
 def render_details(run: RunFolder, is_training: bool) -> str:
-    """Render the newest images of a run, or its pairs of before and after, and then its curves and costs."""
+    """Render the newest images of a run, or its pairs of before and after, and then the chart of its reward."""
     pairs = run.result.list_pairs(NUM_PAIRS) if run.result and not is_training else []
     return pages.render(
         "run",
         run=run,
         pairs=[(before.prompt.text, view_pair(before, after)) for before, after in pairs],
         vote_reward=describe_vote_model(run.paths.reward) if run.paths.reward.exists() else "",
-        charts=draw_charts(run.reports, run.config.trained_rewards) if run.rounds_done else [],
-        costs=sum_stage_costs(run.reports),
+        chart=draw_charts(run.reports, run.config.trained_rewards)[0] if run.result else None,
         download=DOWNLOAD_URL,
     )

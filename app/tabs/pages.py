@@ -24,6 +24,7 @@ logger = logging.getLogger(__name__)
 TEMPLATES = Path(__file__).parents[1] / "templates"
 CSS = TEMPLATES / "app.css"
 JS = TEMPLATES / "app.js"
+EXAMPLE = TEMPLATES / "example.png"
 CHOICE_LABELS = {"left": "left is better", "right": "right is better", "tie": "a tie", "bad": "both are bad"}
 
 

@@ -7,10 +7,12 @@ from contextlib import suppress
 from dataclasses import asdict
 from operator import attrgetter
 from pathlib import Path
+from textwrap import shorten
 
 import gradio as gr
 from gradio.events import Dependency
 
+from raftdiff.app.comparison import to_data_url
 from raftdiff.app.device import SessionRequests
 from raftdiff.app.models import BASE
 from raftdiff.app.training.estimate import Estimate, LiveEstimator, estimate_run
@@ -29,7 +31,7 @@ from raftdiff.app.training.templates import ConfigTemplates
 from raftdiff.app.workspace import Workspace
 from raftdiff.assembly.resolve import resolve
 from raftdiff.assembly.triggers import AmbiguousTriggerError, format_candidates
-from raftdiff.config.schema import RunConfig
+from raftdiff.config.schema import RunConfig, check_folder_name
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.core.registry import ALGORITHMS
 from raftdiff.data.image_folders import CAPTION_EXTENSIONS
@@ -83,6 +85,8 @@ PROMPT_BOX: EventOptions = {"lines": 2, "max_lines": 6, "max_length": 200_000}
 LINE_BOX: EventOptions = {"max_lines": 1, "max_length": 1_000}
 IMAGE_BOX: EventOptions = {"file_count": "multiple", "file_types": ["image", *CAPTION_EXTENSIONS], "height": 170}
 MODEL_HINT = "Choose one, or type a Hub name or your checkpoint's path. shapes is only for practice, without a GPU."
+ADVANCED = "Algorithm and other settings"
+AVOID = "Images to avoid"
 TRIGGER_HINT = "A rare word that stands for your photos in a prompt, such as “sks dog”."
 
 
@@ -102,6 +106,7 @@ class StartTab:
     def build(self, page: gr.Blocks, loaded: Dependency) -> Dependency:
         """Add the tab's components and events. Returns the event that restores the form after `loaded`."""
         self.goal = gr.Radio(GOALS, label="What should your model learn from?", elem_id="rd-goal")
+        create_html(pages.render("example", url=to_data_url(pages.EXAMPLE.read_bytes())), id="rd-example")
         with gr.Row(elem_id="rd-form"):
             with gr.Column(scale=2, min_width=300):
                 self._build_form()
@@ -126,6 +131,7 @@ class StartTab:
         for triggers, handler, outputs in (
             ([self.goal.input, self.model.input], self._show_template, hints),
             (uploads, self._show_photos, [self.photos, self.trigger]),
+            (edits, self._show_folded, [self.advanced, self.avoid]),
             (edits, self._update_estimate, [self.plan]),
         ):
             gr.on(triggers, handler, self.form, outputs, **options)
@@ -137,6 +143,7 @@ class StartTab:
 
     def _build_form(self) -> None:
         """Add the fields. The style sheet hides those that the chosen goal and reward do not need."""
+        self.name = gr.Textbox(label="Name of the LoRA", elem_id="rd-name", max_lines=1, max_length=100)
         choices = self.templates.list_choices()
         self.model = gr.Dropdown(choices, label="Model", info=MODEL_HINT, allow_custom_value=True, elem_id="rd-model")
         self.model_error = create_html(id="rd-model-error")
@@ -150,14 +157,12 @@ class StartTab:
             self.trigger = gr.Dropdown(
                 [], label="Trigger word (optional)", info=TRIGGER_HINT, allow_custom_value=True, elem_id="rd-trigger"
             )
-            with gr.Accordion("Images to avoid (optional)", open=False, elem_id="rd-avoid"):
+            with gr.Accordion(AVOID, open=False, elem_id="rd-avoid") as self.avoid:
                 self.disliked = gr.File(label="Less like these", elem_id="rd-disliked", **IMAGE_BOX)
         hint = "One per line. Leave this empty for the preset's prompts."
         self.prompts = gr.Textbox(label="Prompts (optional)", placeholder=hint, elem_id="rd-my-prompts", **PROMPT_BOX)
-        with gr.Accordion("Name, algorithm and other settings", open=False, elem_id="rd-advanced"):
-            with gr.Row():
-                self.name = gr.Textbox(label="Name", elem_id="rd-name", max_lines=1, max_length=100)
-                self.algorithm = gr.Dropdown([RECOMMENDED, *ALGORITHMS.names()], label="Algorithm")
+        with gr.Accordion(ADVANCED, open=False, elem_id="rd-advanced") as self.advanced:
+            self.algorithm = gr.Dropdown([RECOMMENDED, *ALGORITHMS.names()], label="Algorithm")
             with gr.Row():
                 self.settings = {
                     key: gr.Textbox(label=label, min_width=165, **LINE_BOX) for key, label in SETTINGS.items()
@@ -203,6 +208,14 @@ class StartTab:
             updates[box] = gr.Textbox(placeholder="auto" if value is None else str(value))
         return updates
 
+    def _show_folded(self, form: Form) -> list[gr.Accordion]:
+        """Name in their titles what the folded sections hold, which may be left from an earlier run."""
+        fields = [self.algorithm, *self.settings.values(), self.weights, self.held_out]
+        changed = [field for field in fields if form[field].strip() not in ("", RECOMMENDED)]
+        values = "; ".join(f"{field.label}: {shorten(form[field], 30, placeholder='…')}" for field in changed)
+        avoid = f"{AVOID} ({len(form[self.disliked] or []) or 'optional'})"
+        return [gr.Accordion(f"{ADVANCED} ({values})" if values else ADVANCED), gr.Accordion(avoid)]
+
     def _show_photos(self, form: Form) -> Updates:
         """Show the photos or what is wrong with them, and offer the tags that could be their trigger."""
         try:
@@ -223,6 +236,11 @@ class StartTab:
             pass
         return {self.photos: photos, self.trigger: gr.Dropdown(choices)}
 
+    def _read_name(self, form: Form) -> str:
+        name = form[self.name].strip() or self.workspace.queue.make_unique_name(self._find_template(form).name)
+        check_folder_name("name", name)
+        return name
+
     def _read_form(self, form: Form, *, keep_uploads: bool = False) -> RunConfig:
         """Build the configuration of a run on a reward or on photos."""
         template = self._find_template(form)
@@ -236,9 +254,8 @@ class StartTab:
         available = self.templates.list_rewards(template.model)
         overrides |= read_rewards(template, available, reward, form[self.principle], form[self.weights])
         overrides |= read_algorithm(template, form[self.algorithm], reward)
-        name = form[self.name].strip() or self.workspace.queue.make_unique_name(template.name)
         try:
-            return self.templates.derive_run(template, name, overrides)
+            return self.templates.derive_run(template, self._read_name(form), overrides)
         except AmbiguousTriggerError as error:  # its message names options of the command line
             message = f"All captions have {format_candidates(error.candidates)}: choose the trigger word."
             raise AmbiguousTriggerError(message, error.candidates) from None
@@ -247,7 +264,7 @@ class StartTab:
         if form[self.goal] == "votes":
             yield pages.render_status(f"You vote first. After {MIN_VOTES} votes, one click trains the LoRA.")
             return
-        yield pages.render("plan", summary="Estimating…", details="", warnings=[])
+        yield pages.render("plan", sentences=["Estimating…"], warnings=[])
         if form[self.goal]:  # so that opening the app does not start the worker
             yield self._render_estimate(form)
 
@@ -286,13 +303,14 @@ class StartTab:
             workspace.select(self.templates.find("reward", form[self.model]))
             if form[self.goal] == "votes":
                 lines = split_lines(form[self.prompts])
-                workspace.vote_on(BASE, [prompt.text for prompt in load_prompts(lines)] if lines else [])
-                return {self.status: "", self.link: make_link("vote")}
+                prompts = [prompt.text for prompt in load_prompts(lines)] if lines else []
+                workspace.vote_on(BASE, prompts, self._read_name(form))
+                return {self.status: "", self.link: make_link("vote"), self.name: ""}
             self._read_form(form)  # so that an invalid form copies no images
             config = self._read_form(form, keep_uploads=True)
             workspace.queue.add(config)
         except RaftdiffError as error:
             return {self.status: pages.render_error(error)}
         workspace.make_room_for_training()
-        next_name = gr.Textbox(placeholder=workspace.queue.make_unique_name(self._find_template(form).name))
+        next_name = gr.Textbox("", placeholder=workspace.queue.make_unique_name(self._find_template(form).name))
         return {self.status: "", self.link: make_link("lora", run=config.name), self.name: next_name}

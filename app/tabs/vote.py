@@ -154,7 +154,7 @@ class VoteTab:
         }
 
     def _train(self) -> str:
-        name = start_vote_run(self.workspace.refresh(), self.templates, self.workspace.queue)
+        name = start_vote_run(self.workspace.refresh(), self.templates, self.workspace.queue, self.workspace.vote_name)
         self.workspace.vote_on(None, self.workspace.load().prompts)
         self.workspace.make_room_for_training()
         return make_link("lora", run=name)

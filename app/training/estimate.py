@@ -6,7 +6,6 @@ that generate images, and a probe's models and memory statistics must not mix wi
 
 from __future__ import annotations
 
-import io
 import multiprocessing
 import os
 import signal
@@ -21,17 +20,14 @@ import torch
 
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import RaftdiffError
-from raftdiff.planning.display import print_plan_details
 from raftdiff.planning.gpus import match_gpu_name
 from raftdiff.planning.planner import plan_run
-from raftdiff.planning.summary import format_summary, list_warnings
+from raftdiff.planning.summary import describe_plan, list_warnings
 from raftdiff.runtime.programs import configure_log_messages, configure_logging
-from raftdiff.runtime.terminal import Console
 
 if TYPE_CHECKING:  # the worker imports this module, and does not need gradio
     from raftdiff.app.device import StatusFn
 
-LINE_WIDTH = 110  # characters
 STATUS_INTERVAL_S = 0.2
 IDLE_TIMEOUT_S = 300  # an idle worker holds about 1 GB of RAM
 
@@ -40,12 +36,8 @@ IDLE_TIMEOUT_S = 300  # an idle worker holds about 1 GB of RAM
 class Estimate:
     """A plan as text."""
 
-    summary: str
-    """One sentence."""
-    details: str
-    """Warnings, the table of stages, and notes."""
+    sentences: Sequence[str]
     warnings: Sequence[str] = ()
-    """The warnings alone, which the page shows without a click."""
 
 
 def estimate_run(config: RunConfig, on_status: StatusFn, *, measure: bool) -> Estimate:
@@ -150,10 +142,8 @@ def _serve(connection: Connection, hide_gpus: bool) -> None:
 
 
 def _make_estimate(config: RunConfig, gpu: str | None, probe: bool) -> Estimate | RaftdiffError:
-    details = io.StringIO()
     try:
         plan = plan_run(config, gpu=gpu, probe=probe, before_probe=configure_logging)
-        print_plan_details(plan, Console(file=details, width=LINE_WIDTH, color_system=None))
     except (RaftdiffError, OSError) as error:
         return RaftdiffError(str(error))
-    return Estimate(format_summary(plan), details.getvalue().rstrip(), list_warnings(plan))
+    return Estimate(describe_plan(plan), list_warnings(plan))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import re
 from collections.abc import Sequence
 from threading import Lock
 
@@ -37,23 +38,25 @@ MIN_EVALUATION_SAMPLES = 16
 MAX_SAME_SIDE_FRACTION = 0.9  # of the votes; images are on random sides
 
 
-def start_vote_run(arena: Arena, templates: ConfigTemplates, queue: TrainingQueue) -> str:
+def start_vote_run(arena: Arena, templates: ConfigTemplates, queue: TrainingQueue, name: str = "votes") -> str:
     """Queue a run that continues the arena's current model on all votes so far, unless one is under way.
 
     Returns:
-        The name of the run.
+        The name of the run: `name` or that of the LoRA that it continues, with a number if that is taken.
 
     Raises:
         DataError: there are too few new votes, or nearly all are for the same side.
     """
     model = arena.models.model
-    for name in queue.list_active():
-        folder = queue.folder / name
+    for active in queue.list_active():
+        folder = queue.folder / active
         if (folder / VOTES_FILE).exists() and load_config(folder / "run.yaml").model.path == model.path:
-            return name
+            return active
     check_votes(arena.list_new_votes())
     template = templates.find_for_model("votes", model)
-    name = queue.make_unique_name("votes")
+    if arena.current_model.name != BASE and queue.accepts_name(arena.current_model.name):
+        name = re.sub(r"-\d+$", "", arena.current_model.name)
+    name = queue.make_unique_name(name)
     path = queue.folder / name / VOTES_FILE
     overrides = {
         "model": model,

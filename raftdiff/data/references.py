@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -29,6 +30,8 @@ from .images import FORMATS, decode_image
 from .readers import READERS, iter_file_rows
 from .rows import DataRow, find_file, validate_text
 from .webui_syntax import escape_brackets
+
+logger = logging.getLogger(__name__)
 
 # Names of subfolders whose images are not examples: kohya's images of the class, and those with low ratings.
 OTHER_FOLDERS = ("reg", *(name for name, rating in RATINGS.items() if rating < MIN_GOOD_RATING and name.isalpha()))
@@ -94,14 +97,16 @@ def load_references(config: ReferencesConfig) -> ReferenceSet:
 
 
 def describe_references(references: ReferenceSet, *, is_trained_on: bool) -> str:
-    """Return one line with the numbers of examples, and a caution if there are few."""
+    """Return one line with the numbers of examples, and warn if there are few."""
+    if len(references.liked) < MIN_RECOMMENDED_IMAGES:
+        logger.warning(
+            "there are only %d example images: with fewer than %d, the LoRA also learns their chance details",
+            len(references.liked),
+            MIN_RECOMMENDED_IMAGES,
+        )
     purpose = "training" if is_trained_on else "the reward"
     line = f"example images: {len(references.train)} for {purpose}, {len(references.held_out)} held out"
-    if references.disliked:
-        line += f", {len(references.disliked)} disliked"
-    if len(references.liked) < MIN_RECOMMENDED_IMAGES:
-        line += f"; with fewer than {MIN_RECOMMENDED_IMAGES}, the reward also follows their chance details"
-    return line
+    return f"{line}, {len(references.disliked)} disliked" if references.disliked else line
 
 
 def _read_folder(setting: str, folder: Path) -> list[ReferenceImage]:

@@ -1,4 +1,4 @@
-"""Summarize a plan in one sentence, and warn about likely problems."""
+"""Summarize a plan in words, and warn about likely problems."""
 
 from __future__ import annotations
 
@@ -36,11 +36,30 @@ def format_summary(plan: Plan, processes: int = 1) -> str:
         if speed.host_bytes:
             items.append(f"{_format_size(speed.host_bytes)} of RAM")
         items.append(f"{_format_size(sum(plan.disk_bytes))} of disk")
-    if "sample" in plan.stages:
-        num_samples = sum(round_plan.report.requested for round_plan in plan.rounds if "sample" in round_plan.work)
-        items.append(f"{num_samples:,} {plan.noun}")
-    items.append(_format_updates(plan.optimizer_steps))
-    return f"{prefix}{', '.join(items)}."
+    return f"{prefix}{', '.join([*items, *_list_work(plan)])}."
+
+
+def describe_plan(plan: Plan) -> list[str]:
+    """Describe the work, time and memory of a plan in full sentences, for the app."""
+    num_rounds = len(plan.rounds) - 1
+    work = f"The run has {num_rounds} round{'s' * (num_rounds > 1)}, with {' and '.join(_list_work(plan))}."
+    speed = plan.speed
+    if speed is None:
+        return [work, "Its time is not known until you measure it."]
+    memory = f"{_format_size(speed.peak_bytes)} of {'GPU memory' if speed.memory else 'memory'}"
+    if speed.host_bytes:
+        memory += f", {_format_size(speed.host_bytes)} of RAM"
+    disk = _format_size(sum(plan.disk_bytes))
+    time = f"On {speed.device}, it takes {_format_time(plan, 1)}."
+    return [work, time, f"It needs {memory} and {disk} of disk.", f"These figures are {speed.source}."]
+
+
+def _list_work(plan: Plan) -> list[str]:
+    updates = _format_updates(plan.optimizer_steps)
+    if "sample" not in plan.stages:
+        return [updates]
+    num_samples = sum(round_plan.report.requested for round_plan in plan.rounds if "sample" in round_plan.work)
+    return [f"{num_samples:,} {plan.noun}", updates]
 
 
 def _format_time(plan: Plan, processes: int) -> str:

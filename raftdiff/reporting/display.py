@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import threading
 import time
@@ -29,6 +30,7 @@ from .tables import count_rounds_per_row
 
 REFRESH_INTERVAL_S = 0.5
 LOG_INTERVAL_S = 45.0  # of silence, after which a log without a terminal gets a line
+MAX_WARNINGS = 5  # in the progress; the log has all
 PROGRESS_FILE_ENV = "RAFTDIFF_PROGRESS_FILE"  # if it is set, the display keeps its `Progress` in this file, as JSON
 
 
@@ -71,6 +73,19 @@ def _list_problems(report: RoundReport) -> list[str]:
     return problems
 
 
+class _WarningCollector(logging.Handler):
+    """Keeps the first distinct warnings."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self.messages: list[str] = []
+
+    def emit(self, record: logging.LogRecord) -> None:
+        message = record.getMessage()
+        if message not in self.messages and len(self.messages) < MAX_WARNINGS:
+            self.messages.append(message)
+
+
 class TerminalDisplay:
     """A `raftdiff.loop.context.Display` for a terminal. As a context manager, it refreshes itself in the background.
 
@@ -88,8 +103,12 @@ class TerminalDisplay:
         self._live = Live(console=console, get_renderable=self._render, auto_refresh=False, transient=True)
         self._lock = threading.RLock()  # the background thread draws too
         self._is_closed = threading.Event()
+        self._file = os.environ.get(PROGRESS_FILE_ENV)
+        self._warnings = _WarningCollector()
 
     def __enter__(self) -> Self:
+        if self._file:  # elsewhere, a handler would replace Python's default output of warnings
+            logging.getLogger("raftdiff").addHandler(self._warnings)
         self._thread = threading.Thread(target=self._keep_refreshing, name="raftdiff-progress", daemon=True)
         self._thread.start()
         return self
@@ -97,6 +116,8 @@ class TerminalDisplay:
     def __exit__(self, *error: object) -> None:
         self._is_closed.set()
         self._thread.join()
+        logging.getLogger("raftdiff").removeHandler(self._warnings)
+        self._write_file()
         self._clear_line()
         self._live.stop()
 
@@ -119,8 +140,9 @@ class TerminalDisplay:
     def on_forecast(self, min_seconds: float, max_seconds: float, *, is_final: bool) -> None:
         """Count down from a new time left. See `Display.on_forecast`."""
         now = time.time()
-        ends = {"earliest_end": now + min_seconds, "latest_end": now + max_seconds}
-        self.progress = replace(self.progress, is_final=is_final, **ends)
+        self.progress = replace(
+            self.progress, is_final=is_final, earliest_end=now + min_seconds, latest_end=now + max_seconds
+        )
 
     def log(self, message: str) -> None:
         """Show a message above the progress bar."""
@@ -152,10 +174,15 @@ class TerminalDisplay:
 
     def _refresh(self) -> None:
         with self._lock:
-            if path := os.environ.get(PROGRESS_FILE_ENV):
-                with suppress(StorageError):  # a display must not end the run
-                    write_file(Path(path), json.dumps(asdict(self.progress)).encode(), durable=False)
+            self._write_file()
             self._draw()
+
+    def _write_file(self) -> None:
+        if not self._file:
+            return
+        progress = replace(self.progress, warnings=self._warnings.messages)
+        with suppress(StorageError):  # a display must not end the run
+            write_file(Path(self._file), json.dumps(asdict(progress)).encode(), durable=False)
 
     def _draw(self) -> None:
         if not self.console.is_interactive:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from .formatting import format_estimate
@@ -48,6 +49,8 @@ class Progress:
     """When the run ends if the final evaluation takes no further seeds. None until a round has been timed."""
     latest_end: float | None = None
     """When it ends if it takes all of them."""
+    warnings: Sequence[str] = ()
+    """The first warnings that the run has logged, for a reader who does not see its log."""
 
     def describe(self, now: float) -> str:
         """Describe the stage, its items, its duration so far, and the time left of the run.

@@ -201,6 +201,9 @@ def test_comparison_escapes_prompts_and_marks_highest_scores(app, visit):
     assert page.locator("#rd-board section h4").all_inner_texts() == [f"{HOSTILE} seed 0", f"{HOSTILE} seed 1"]
     assert page.evaluate("window.hit") is None
     assert sorted(read_columns(page)) == ["base", "first", "second"]
+    expect(page.locator("#rd-board .scores").first).to_be_hidden()
+    for summary in page.locator("#rd-board summary").all():
+        summary.click()
     for section in page.locator("#rd-board section").all():
         assert section.locator("img").count() == 3
         scores: dict[str, list[float]] = {}
@@ -218,6 +221,7 @@ def test_comparison_escapes_prompts_and_marks_highest_scores(app, visit):
 def test_link_and_download_preserve_settings(app, visit):
     page = visit(app)
     page.locator("#rd-loras label", has_text="second").locator("input").uncheck()
+    expect(page.locator("#rd-mix input[type=range]")).to_have_count(1)
     generate(page, "a blue & red <square>", "3, 5")
     expect(page).to_have_url(re.compile("prompt=a.blue"))
     with page.expect_download() as download:
@@ -241,7 +245,6 @@ def test_link_and_download_preserve_settings(app, visit):
 def test_slider_mixes_loras(app, visit):
     page = visit(app)
     generate(page)
-    expand_section(page, "#rd-mix")
     set_number(page, "#rd-weight-0", "0.5")
     expect(page.locator("#rd-board section").first.locator("figcaption")).to_have_count(4)
     assert read_columns(page)[-1] == "mix"
@@ -254,7 +257,6 @@ def test_slider_mixes_loras(app, visit):
 @pytest.mark.slow
 def test_slider_change_during_generation_is_deferred(app, visit):
     page = visit(app)
-    expand_section(page, "#rd-mix")
     set_number(page, "#rd-steps", "30")
     page.fill("#rd-prompts textarea", "a yellow star")
     page.fill("#rd-seeds textarea, #rd-seeds input", "0")
@@ -435,7 +437,7 @@ def open_empty_app(visit, tmp_path) -> Iterator[Any]:
 @pytest.fixture
 def no_estimate(monkeypatch) -> None:
     """Save the time that the estimate's process takes to start."""
-    monkeypatch.setattr(LiveEstimator, "estimate", lambda self, config: Estimate("Soon.", ""))
+    monkeypatch.setattr(LiveEstimator, "estimate", lambda self, config: Estimate(["Soon."]))
 
 
 def wait_for_lora(page: Any) -> None:
@@ -482,7 +484,6 @@ def test_reward_leads_to_a_file_in_three_clicks(runs, open_empty_app, no_estimat
     page.click("#rd-try")
     page.wait_for_selector("#rd-compare-status .done")
     assert read_columns(page) == ["base", "mine"]
-    expand_section(page, "#rd-mix")
     set_number(page, "#rd-weight-0", "0.5")
     expect(page).to_have_url(re.compile("mix=0.5%3Amine"))
 
@@ -554,6 +555,7 @@ def test_photos_lead_to_a_file(runs, open_empty_app, no_estimate, tmp_path):
     page.click("#rd-begin")
     check_download(page, tmp_path, "dog")
     expect(page.locator("#rd-lora")).to_contain_text('trigger "zwx dog"')
+    expect(page.locator("#rd-lora .warning").first).to_contain_text("only 5 example images")
 
     open_tab(page, "Compare")
     expect(page.get_by_role("checkbox", name="dog")).to_be_checked()
@@ -570,13 +572,14 @@ def test_votes_lead_to_a_file_and_a_blind_test(runs, open_empty_app, tmp_path):
     page = open_empty_app(make_tiny_config(tmp_path, rounds=1, model=model, **settings))
     vote_for_red(VoteStore(tmp_path / "votes.sqlite", model), 49)
     page.get_by_role("radio", name="My votes").click()
+    page.get_by_role("textbox", name="Name of the LoRA").fill("reds")
     page.fill("#rd-my-prompts textarea", "a red circle\na red square")
     page.click("#rd-begin")
     expect(page.locator("#rd-pair h4")).to_contain_text("a red")
     expect(page.locator("#rd-train-votes")).to_be_disabled()
     vote(page, "ArrowLeft")
     page.click("#rd-train-votes")
-    check_download(page, tmp_path, "votes")
+    check_download(page, tmp_path, "reds")
 
     page.get_by_role("button", name="Blind test").click()
     expect(page.locator("#rd-vote-progress")).to_contain_text("Blind test: vote on 20 more")
@@ -614,11 +617,12 @@ def test_estimate_follows_form(runs, open_empty_app, tmp_path):
     page = open_empty_app(run_config(tmp_path, "mine", runs.parent / "model"))
     page.get_by_role("radio", name="A reward").click()
     expand_section(page, "#rd-advanced")
-    for rounds, expected in (("7", "rounds: 7,"), ("-1", "No estimate"), ("12", "rounds: 12,")):
+    for rounds, expected in (("7", "has 7 rounds"), ("-1", "No estimate"), ("12", "has 12 rounds")):
         page.get_by_role("textbox", name="Rounds").fill(rounds)
         expect(page.locator("#rd-plan")).to_contain_text(expected)
     page.reload()
-    expect(page.locator("#rd-plan")).to_contain_text("rounds: 12,")
+    expect(page.locator("#rd-plan")).to_contain_text("has 12 rounds")
+    expect(page.locator("#rd-advanced button").first).to_contain_text("Rounds: 12")
     expand_section(page, "#rd-advanced")
     expect(page.get_by_role("textbox", name="Rounds")).to_have_value("12")
     page.get_by_role("textbox", name="Rounds").fill("1")
@@ -632,9 +636,9 @@ def test_run_is_monitored_stopped_and_resumed(runs, open_empty_app, no_estimate,
     page = open_empty_app(run_config(tmp_path, "long", runs.parent / "model", rounds=1000, evaluation={"every": 1000}))
     page.get_by_role("radio", name="A reward").click()
     page.click("#rd-begin")
-    expect(page.locator("#rd-lora")).to_contain_text(re.compile(r"[1-9]\d* of 1000 rounds"))
+    expect(page.locator("#rd-lora")).to_contain_text(re.compile(r"round [2-9]\d*/1000"))
     page.reload()
-    expect(page.locator("#rd-lora")).to_contain_text(re.compile("about .* left"))
+    expect(page.locator("#rd-lora")).to_contain_text(re.compile("(s|min|h) left"))
     expect(page.locator("#rd-run .newest img").first).to_be_visible()
     page.get_by_role("button", name="Stop").click()
     page.get_by_role("button", name="Resume").click()
@@ -648,6 +652,7 @@ def test_keep_improving_leads_to_a_file_with_more_rounds(runs, open_empty_app, t
     page = open_empty_app(run_config(tmp_path, "mine", runs.parent / "model"))
     page.get_by_role("button", name="Keep improving").click()
     expect(page.locator("#rd-state")).to_have_text("training")
+    expect(page.locator("#rd-download")).to_be_visible()
     check_download(page, tmp_path, "first")
     expect(page.locator("#rd-files")).to_contain_text("Round 4")
 

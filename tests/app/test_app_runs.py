@@ -30,9 +30,10 @@ from raftdiff.app.tabs.lora import LoraTab
 from raftdiff.app.training.votes import save_blind_test
 from raftdiff.app.workspace import Workspace
 from raftdiff.config.loading import RUN_FORMAT, dump_saved_config
-from raftdiff.config.schema import ModelConfig, RewardConfig
+from raftdiff.config.schema import ModelConfig, ReferencesConfig, RewardConfig
 from raftdiff.core.errors import ConfigError, ResumeError, ScoringError, WeightsError
 from raftdiff.core.types import Prompt
+from raftdiff.data.references import describe_references, load_references
 from raftdiff.reporting.charts import build_round_curves
 from raftdiff.reporting.display import PROGRESS_FILE_ENV, REFRESH_INTERVAL_S, create_display
 from raftdiff.storage.blind_votes import read_blind_test
@@ -42,6 +43,7 @@ from raftdiff.storage.metrics import append_metrics, read_metrics
 from raftdiff.storage.samples import SampleStore
 from raftdiff.workflows.evaluate import evaluate_lora
 from support.disk import limit_file_size
+from support.references import RED, write_examples
 from support.rounding import assert_different, assert_same
 from support.tiny_app import make_run, run_config, save_model, write_lora
 
@@ -146,6 +148,7 @@ def test_corrupt_or_unwritable_blind_test_is_tolerated(tab, arena, caplog):
 
 def test_keep_improving_adds_rounds_once(tab):
     assert ">waiting<" in click(tab, "improve", "first")
+    assert "rd-download" in show(tab, "first")
     assert tab.queue._command("first")[-3:] == ["resume", str(tab.queue.runs / "first"), "--rounds=4"]
     with pytest.raises(ConfigError, match="still waiting"):
         click(tab, "improve", "first")
@@ -265,11 +268,25 @@ def test_training_samples_are_charted_by_their_raw_scores(runs):
     assert curves["samples/jpeg"].values == pytest.approx([fmean(values) for values in scores])
 
 
-def test_grid_uses_same_seed_across_rounds(runs):
-    rounds, rows = RunIndex(runs).open("first").list_samples_by_round()
-    assert rounds == [0, 1, 2] and len(rows) == 4
-    for _, samples in rows:
-        assert len({sample.seed for sample in samples if sample}) == 1 and None not in samples
+def test_page_has_one_chart_once_that_has_two_points(copied_runs, tab):
+    assert re.findall(r'chart-title">(\w+)', show(tab, "first")) == ["reward"]
+    metrics = copied_runs.open("first").paths.metrics
+    metrics.write_bytes(metrics.read_bytes().splitlines(True)[0])
+    assert "<svg" not in show(tab, "first")
+
+
+def test_list_of_loras_has_thumbnails(copied_runs, tab):
+    shutil.copytree(copied_runs.folder / "first", copied_runs.folder / "without-preview")
+    assert re.findall(r'<img src="[^"]*run=([\w-]+)&sidecar=.png', show(tab, "first")) == ["first"]
+
+
+def test_warnings_of_a_run_reach_its_page(tab, monkeypatch, tmp_path):
+    monkeypatch.setenv(PROGRESS_FILE_ENV, str(tab.queue.folder / "first" / "progress.json"))
+    references = load_references(ReferencesConfig(path=str(write_examples(tmp_path / "photos", 3, RED))))
+    with create_display(tab.workspace.runs.open("first").config):
+        describe_references(references, is_trained_on=True)
+        describe_references(references, is_trained_on=True)
+    assert show(tab, "first").count("Warning: there are only 3 example images") == 1
 
 
 def test_run_in_progress_is_recognized_and_updated(copied_runs, tab):

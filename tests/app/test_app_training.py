@@ -30,6 +30,7 @@ from raftdiff.app.training.form import JUDGE, NO_TRIGGER
 from raftdiff.app.training.queue import TrainingQueue
 from raftdiff.app.training.templates import ConfigTemplates, get_goal
 from raftdiff.app.workspace import Workspace
+from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import dump_saved_config, load_config, load_preset
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError
@@ -106,8 +107,23 @@ def test_held_out_reward_is_dropped_if_it_applies_to_no_prompt(tab, caplog, prom
 @pytest.mark.parametrize(("prompts", "is_dropped"), [("a red circle", False), ("a cat", True)])
 def test_estimate_names_a_dropped_held_out_reward(tab, monkeypatch, prompts, is_dropped):
     monkeypatch.setattr(tab, "_find_template", lambda form: load_preset("shapes-aesthetic"))
-    monkeypatch.setattr(tab.live_estimator, "estimate", lambda config: Estimate("one hour", ""))
+    monkeypatch.setattr(tab.live_estimator, "estimate", lambda config: Estimate(["one hour"]))
     assert ("shapes-oracle fits no prompt" in tab._render_estimate(fill(tab, prompts=prompts))) == is_dropped
+
+
+def test_folded_sections_name_what_they_hold(tab):
+    def read_titles(**values: Any) -> list[str]:
+        return [section.label for section in tab._show_folded(fill(tab, **values))]
+
+    assert read_titles() == ["Algorithm and other settings", "Images to avoid (optional)"]
+    advanced, avoid = read_titles(goal="photos", algorithm="dpo", rounds="3", disliked=["a.png"])
+    assert advanced.endswith("(Algorithm: dpo; Rounds: 3)")
+    assert avoid.endswith("(1)")
+
+
+def test_toy_model_learns_from_photos_without_a_download(tab, tmp_path):
+    config = resolve(tab._read_form(fill(tab, goal="photos", liked=write_photos(tmp_path / "photos"))))
+    assert {reward.options["model"] for reward in (*config.rewards, *config.evaluation.held_out_rewards)} == {"shapes"}
 
 
 def test_ocr_needs_prompts_with_quotes(tab):
@@ -438,7 +454,7 @@ def test_measuring_frees_the_gpu_first(voting, tmp_path, monkeypatch):
 
     def estimate_run(*args: Any, measure: bool) -> Estimate:
         assert denoiser() is None
-        return Estimate("one hour", "")
+        return Estimate(["one hour"])
 
     monkeypatch.setattr("raftdiff.app.tabs.start.estimate_run", estimate_run)
     assert "one hour" in tab._measure(fill(tab), gr.Request(session_hash="one"))

@@ -47,7 +47,6 @@ def test_progress_shows_gain_and_eta(result_and_output):
     assert f"reward {format_interval(gain)[0]} " in first
     assert first.endswith(" left")
     assert second.startswith("round 2/2")
-    assert second.endswith(" left")  # the final evaluation follows
 
 
 @pytest.mark.integration

@@ -138,14 +138,7 @@ class PipelineSampler(Sampler):
 
 
 def warn_truncated(description: str, count: int, total: int, max_tokens: int) -> None:
-    """Log a warning if any texts are longer than a model's token limit.
-
-    Args:
-        description: the kind of text, in the plural, such as `prompts`.
-        count: the number of truncated texts.
-        total: the number of all texts.
-        max_tokens: the limit, in tokens.
-    """
+    """Log a warning if `count` of `total` texts exceed a token limit. `description` is a plural, such as `prompts`."""
     if count:
         logger.warning(
             "%d of %d %s are longer than the %d tokens that the model reads: it ignores the rest of them",

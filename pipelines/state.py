@@ -50,11 +50,7 @@ def restore_pipeline(pipeline: DiffusionPipeline, *, keep_lora: bool = True) -> 
 
 
 class PipelineState:
-    """A snapshot of a pipeline: its attributes, those of all its modules, and the format of each parameter.
-
-    Args:
-        pipeline: a diffusers pipeline or a `LanguageModel`.
-    """
+    """A snapshot of a pipeline or `LanguageModel`: its attributes, its modules', and the format of each parameter."""
 
     def __init__(self, pipeline: DiffusionPipeline):
         self._pipeline = pipeline

@@ -20,10 +20,6 @@ def score_candidates(samples: Sequence[Sample], rewards: Sequence[WeightedReward
     With one reward, this is its raw value times the sign of its weight. With several, it is the weighted mean of their
     values, each standardized over all the samples.
 
-    Args:
-        samples: the candidates.
-        rewards: the rewards and their weights.
-
     Returns:
         The scored samples in order. `reward` is None for those that could not be scored.
 

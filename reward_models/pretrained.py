@@ -170,12 +170,7 @@ def describe_source(source: str | Path, file: Path | None = None, *, revision: s
 
 
 def filter_by_prefix(prefix: str, state: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """Return the entries of a state dict whose keys start with a prefix, with the prefix removed.
-
-    Args:
-        prefix: the start of the keys, such as `features.`.
-        state: a state dict.
-    """
+    """Return the entries of a state dict whose keys start with a prefix, with the prefix removed."""
     return {key.removeprefix(prefix): tensor for key, tensor in state.items() if key.startswith(prefix)}
 
 

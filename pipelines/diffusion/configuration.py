@@ -149,12 +149,9 @@ def _check_size(
 
 
 def unwrap_compiled(pipeline: DiffusionPipeline) -> None:
-    """Remove the `torch.compile` wrappers of a pipeline's components, which diffusers and peft cannot handle.
+    """Remove the `torch.compile` wrappers of the components in place, since diffusers and peft cannot handle them.
 
     The setting `model.compile` compiles the denoiser again, with its LoRA.
-
-    Args:
-        pipeline: the pipeline, which is changed in place.
     """
     for name, component in pipeline.components.items():
         unwrapped = unwrap_module(component)

@@ -14,11 +14,7 @@ from raftdiff.runtime import _compat
 
 
 def optimize_pipeline(pipeline: DiffusionPipeline, model: ModelConfig) -> None:
-    """Apply `model.channels_last` and `model.compile` to a pipeline, in place.
-
-    Args:
-        pipeline: a pipeline whose denoiser already has its adapter.
-        model: the model settings.
+    """Apply `model.channels_last` and `model.compile`, in place, to a pipeline whose denoiser has its adapter.
 
     Raises:
         ConfigError: torch.compile does not work on this machine.

@@ -127,13 +127,7 @@ def _cast_decoder_input(vae: AutoencoderKL, denoiser_dtype: torch.dtype) -> Abst
 def autocast_denoiser(
     denoiser: torch.nn.Module, device: torch.device, precision: torch.dtype
 ) -> AbstractContextManager[None]:
-    """Return a context manager that runs the denoiser, and no other component, under autocast.
-
-    Args:
-        denoiser: the module to patch.
-        device: the device that it computes on.
-        precision: the autocast dtype. With float32, nothing is patched.
-    """
+    """Return a context manager that runs only the denoiser under autocast. With float32, nothing is patched."""
     if precision == torch.float32:
         return nullcontext()
     autocast = torch.autocast(device.type, precision)
@@ -188,11 +182,7 @@ def checkpoint_by_layer(block: torch.nn.Module, *args: Any, run: Callable[..., A
 
 
 def can_overflow(vae: AutoencoderKL | None) -> bool:
-    """Return whether a VAE is in fp16 and its activations may overflow, which gives black images.
-
-    Args:
-        vae: the VAE, or None for a pixel-space model.
-    """
+    """Return whether a VAE, if there is one, is in fp16 and may overflow, which gives black images."""
     return vae is not None and vae.dtype == torch.float16 and vae.config.get("force_upcast", True)
 
 

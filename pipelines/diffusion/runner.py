@@ -386,12 +386,9 @@ class PipelineRunner:
         ]
 
     def normalize_images(self, output: BaseOutput) -> torch.Tensor:
-        """Extract the images or videos of a pipeline output, as RGB in [0, 1].
+        """Extract the images or videos of a pipeline call with `output_type="pt"`, as RGB in [0, 1].
 
         Some pipelines return values in [-1, 1] (Kandinsky 3), or an alpha channel (Qwen-Image 2.1).
-
-        Args:
-            output: the result of a call with `output_type="pt"`.
 
         Returns:
             The pixels, [..., 3, H, W].

@@ -261,11 +261,7 @@ class StepLog:
 
 @contextmanager
 def record_steps(scheduler: SchedulerMixin, recorder: TrajectoryRecorder | None) -> Iterator[StepLog]:
-    """Record the calls of `scheduler.step` inside the context.
-
-    Args:
-        scheduler: the scheduler to patch.
-        recorder: takes the steps instead of the scheduler, if given.
+    """Record the calls of `scheduler.step` inside the context. A `recorder` takes the steps in its place.
 
     Yields:
         The log, which is updated in each step.

@@ -74,10 +74,6 @@ class BestOfNPipeline:
     def __call__(self, *args: object, **kwargs: object) -> Any:
         """Generate images, each of which is the best of n candidates.
 
-        Args:
-            *args: positional arguments of the pipeline.
-            **kwargs: keyword arguments of the pipeline.
-
         Returns:
             The pipeline's output with `rewards`, or with `return_dict=False` a tuple without them.
 

@@ -84,9 +84,6 @@ class TrainingAdapter:
 def check_training_adapter(model: ModelConfig) -> None:
     """Check `model.training_adapter` against the model's architecture, before the model's weights are downloaded.
 
-    Args:
-        model: the model settings, with a training adapter.
-
     Raises:
         WeightsError: see `TrainingAdapter`.
     """

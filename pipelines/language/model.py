@@ -63,11 +63,7 @@ class LanguageModel:
 
 
 def load_language_model(model: ModelConfig, device: str = "cpu") -> LanguageModel:
-    """Load the language model at `model.path` with its tokenizer.
-
-    Args:
-        model: the `model` section of the run's configuration.
-        device: the device to use if `model.device` is `auto`.
+    """Load the language model at `model.path` with its tokenizer, onto `device` if `model.device` is `auto`.
 
     Raises:
         WeightsError: the model is missing, incomplete, not a language model, or not in safetensors.
@@ -132,12 +128,7 @@ def load_prompt_encoder(config: RunConfig) -> PromptEncoder:
 
 
 def check_language_model(config: RunConfig, prompts: Sequence[Prompt], lora: str | None = None) -> None:
-    """Check a language model, its prompts and a LoRA without loading the model's weights.
-
-    Args:
-        config: the run's configuration.
-        prompts: the prompts that the model will complete.
-        lora: the path of a LoRA that must fit the model.
+    """Check a language model, its prompts and a LoRA that must fit it, without loading the model's weights.
 
     Raises:
         WeightsError: `config` does not name a language model, or the LoRA does not fit it.
@@ -250,13 +241,7 @@ class PromptEncoder:
         return ids
 
     def check_length(self, text: str, prompt_length: int, completion_length: int, remedy: str) -> None:
-        """Check that a prompt and its completion fit into the model's context.
-
-        Args:
-            text: the text of the prompt, for the error message.
-            prompt_length: the number of prompt tokens.
-            completion_length: the number of completion tokens.
-            remedy: the advice that ends the error message.
+        """Check that a prompt and its completion, whose lengths are in tokens, fit into the model's context.
 
         Raises:
             ConfigError: they do not fit.

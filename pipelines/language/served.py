@@ -206,14 +206,7 @@ def _build_sample(
 
 
 def parse_completion(choice: Mapping[str, Any], *, chat: bool) -> tuple[Reply, str | None]:
-    """Extract the reply and the finish reason from a response.
-
-    Args:
-        choice: an element of the response's `choices`.
-        chat: whether it is a chat completion.
-
-    Returns:
-        The reply, and the finish reason or None.
+    """Extract the reply and the finish reason, or None for that, from one of a response's `choices`.
 
     Raises:
         RequestError: a field is missing or is not valid text. The request may be retried.

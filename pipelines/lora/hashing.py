@@ -17,13 +17,9 @@ NUM_HASHED_VALUES = 16  # of each weight of a base model
 
 
 def hash_base_weights(denoiser: torch.nn.Module, dtype: torch.dtype | None = None) -> str:
-    """Hash the names, the shapes and a few values of a model's weights, excluding LoRA weights.
+    """Hash the names, shapes and a few values of a model's weights without LoRAs, rounded to `dtype` if given.
 
     Reading all values of a large model would be slow.
-
-    Args:
-        denoiser: any model.
-        dtype: if given, the values are rounded to it first.
 
     Returns:
         16 hexadecimal digits.

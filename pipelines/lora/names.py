@@ -84,14 +84,7 @@ def add_clip_prefix(name: str) -> str:
 
 
 def group_by_component(weights: Mapping[str, torch.Tensor]) -> dict[str, dict[str, torch.Tensor]]:
-    """Group weights by the pipeline component that they belong to.
-
-    Args:
-        weights: tensors named `<component>.<name>`.
-
-    Returns:
-        `{component: {name: tensor}}`.
-    """
+    """Group tensors named `<component>.<name>` into `{component: {name: tensor}}`."""
     groups: dict[str, dict[str, torch.Tensor]] = {}
     for key, tensor in weights.items():
         component, _, name = key.partition(".")

@@ -328,14 +328,7 @@ def check_clip(clip: float, rounding: float) -> None:
 
 
 def find_off_policy_settings(config: RunConfig) -> list[str]:
-    """Find the settings under which the trained policy would differ from the one that generates the samples.
-
-    Args:
-        config: the settings of the run.
-
-    Returns:
-        An error message for each such setting.
-    """
+    """Return an error message for each setting that makes the trained policy differ from the one that samples."""
     problems = []
     if config.training.ema_decay:
         problems.append("training.ema_decay must be 0: samples would come from the EMA")

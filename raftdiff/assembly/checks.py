@@ -255,11 +255,7 @@ def _check_quantization(config: RunConfig, pipeline: object, *, sharded: bool) -
 
 
 def build_algorithm(config: RunConfig, *, allow_code: bool = False) -> Algorithm:
-    """Build the configured algorithm, and check that the other settings are compatible with it.
-
-    Args:
-        config: the settings of the run, which need not be resolved.
-        allow_code: whether names like `module:Class` may be imported.
+    """Build the configured algorithm, and check that the other settings, resolved or not, are compatible with it.
 
     Raises:
         ConfigError: the name or an option is unknown, or a setting is incompatible with the algorithm.

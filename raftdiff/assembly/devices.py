@@ -87,10 +87,7 @@ def _check_device(name: str, subject: str, remedy: str) -> torch.device:
 
 
 def get_reward_device(reward: RewardConfig) -> torch.device | None:
-    """Return the device that a reward's `device` option requests.
-
-    Returns:
-        The device, or None if the options have no `device`.
+    """Return the device that a reward's `device` option requests, or None without that option.
 
     Raises:
         ConfigError: the device is not available.
@@ -102,15 +99,7 @@ def get_reward_device(reward: RewardConfig) -> torch.device | None:
 
 
 def resolve_device(config: RunConfig, accelerator: Accelerator, pipeline: object = None) -> torch.device:
-    """Choose the device for the models of this process.
-
-    Args:
-        config: the settings of the run.
-        accelerator: provides the device for `model.device: auto`.
-        pipeline: a pipeline that the user has loaded, if any.
-
-    Returns:
-        The device of the pipeline if there is one, otherwise `model.device`.
+    """Choose the device of this process: that of a pipeline that the user has loaded, or else `model.device`.
 
     Raises:
         ConfigError: the device is unavailable or belongs to another process, the pipeline is not on `model.device`, or
@@ -332,11 +321,7 @@ def move_pipeline_to_device(
 ) -> None:
     """Move a pipeline from the CPU to its device, one component at a time.
 
-    Args:
-        pipeline: the pipeline or language model.
-        model: the `model` section of the configuration.
-        device: the device of the run.
-        offloading: if given, the frozen components stay on the host until they are called.
+    With `offloading`, the frozen components stay on the host until they are called.
     """
     from raftdiff.pipelines.pipeline_utils import get_denoiser
     from raftdiff.runtime.memory import list_modules, list_text_encoders
@@ -380,13 +365,6 @@ def onload_for_reward_gradients(
     """Keep all models that a reward's gradient passes through on the GPU: the backward pass needs their weights.
 
     Text encoders and held-out rewards stay offloaded.
-
-    Args:
-        offloading: the manager, with all models of the run.
-        model: the `model` section of the configuration.
-        pipeline: the pipeline of the policy.
-        rewards: the rewards that are trained on.
-        device: the device of the run.
     """
     from raftdiff.runtime.memory import list_modules, list_text_encoders
 

@@ -167,10 +167,6 @@ def find_reward_object(
 def bind_to_run(config: RunConfig, reward: RewardConfig) -> RewardConfig:
     """Give a reward the example images or the fitted preference model of a run, if it has none of its own.
 
-    Args:
-        config: the settings of the run.
-        reward: one of `rewards` or `evaluation.held_out_rewards`.
-
     Raises:
         ConfigError: the reward needs examples or votes, and the run has none.
     """

@@ -250,12 +250,7 @@ def _write_image(path: Path, sample: Sample) -> str:
 
 
 def write_texts(folder: Path, samples: Sequence[Sample], records: Sequence[Mapping[str, object]]) -> Path:
-    """Write the texts with their prompts and seeds as completions.jsonl.
-
-    Args:
-        folder: the folder to write to.
-        samples: the samples, ordered by prompt, then seed.
-        records: additional JSON fields for each sample.
+    """Write the texts in order as completions.jsonl, with their prompts, seeds and the fields of `records`.
 
     Raises:
         StorageError: the file cannot be written.

@@ -186,14 +186,7 @@ def _read_mapping(path: Path | str) -> dict[str, Any]:
 
 
 def parse_config(values: object, *, where: str) -> RunConfig:
-    """Validate the settings of a run.
-
-    Args:
-        values: the settings as nested mappings.
-        where: their source, for error messages.
-
-    Returns:
-        The validated configuration.
+    """Validate the settings of a run, given as nested mappings. Error messages name `where` as their source.
 
     Raises:
         ConfigError: as in `validate_settings`.
@@ -310,9 +303,6 @@ def describe_setting(field: FieldInfo) -> str:
 
     >>> describe_setting(list_settings(RunConfig)["sampling.max_new_tokens"])
     'Text models only. Maximum number of tokens in a completion.'
-
-    Args:
-        field: the pydantic field of the setting.
     """
     description = field.description or ""
     modality = get_field_modality(field)
@@ -340,13 +330,7 @@ def list_presets() -> list[str]:
 
 
 def load_preset(name: str) -> RunConfig:
-    """Load a built-in configuration.
-
-    Args:
-        name: one of `list_presets()`.
-
-    Returns:
-        The validated configuration.
+    """Load and validate a built-in configuration, one of `list_presets()`.
 
     Raises:
         ConfigError: there is no preset of this name.
@@ -426,11 +410,7 @@ MUTABLE_SETTINGS = (
 
 
 def is_immutable(key: str) -> bool:
-    """Return whether a resumed run must keep the value of a setting.
-
-    Args:
-        key: the dotted key of the setting.
-    """
+    """Return whether a resumed run must keep the value of the setting with this dotted key."""
     if key in MUTABLE_SETTINGS:
         return False
     return any(key == immutable or key.startswith(f"{immutable}.") for immutable in IMMUTABLE_SETTINGS)
@@ -438,10 +418,6 @@ def is_immutable(key: str) -> bool:
 
 def diff_configs(old: RunConfig, new: RunConfig) -> dict[str, tuple[object, object]]:
     """Find the settings that differ between two configurations. Lists are compared as a whole.
-
-    Args:
-        old: the earlier configuration.
-        new: the later configuration.
 
     Returns:
         The old and the new value of each of these settings, by dotted key, sorted. A missing value is None.

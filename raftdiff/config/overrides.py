@@ -88,14 +88,7 @@ def parse_config_arguments(arguments: Sequence[str], args: Namespace, *, parser:
 
 
 def load_base_config(file: str | None, preset: str | None) -> RunConfig:
-    """Load the configuration that overrides are applied to.
-
-    Args:
-        file: the path of a YAML file, or None.
-        preset: the name of a preset, or None.
-
-    Returns:
-        The file or the preset, or the defaults if neither is given.
+    """Load the configuration that overrides are applied to: a YAML file, a preset, or else the defaults.
 
     Raises:
         ConfigError: both are given, or the one that is given cannot be loaded.

@@ -64,15 +64,7 @@ def expand_path(path: str | Path) -> Path:
 
 
 def find_unused_name(output: str | Path, name: str) -> str:
-    """Find a name for a new run folder.
-
-    Args:
-        output: the folder that contains the runs.
-        name: the preferred name.
-
-    Returns:
-        The first of `name`, `name-2`, `name-3`, ... that does not exist in `output`.
-    """
+    """Return the first of `name`, `name-2`, `name-3`, ... that does not exist in `output`."""
     folder = Path(os.path.expanduser(output))
     candidate = name
     number = 1

@@ -192,14 +192,7 @@ for _class in (_Loader, _Dumper):
 
 
 def dump_yaml(values: object) -> str:
-    """Serialize values as YAML.
-
-    Args:
-        values: anything that `json.dumps` accepts.
-
-    Returns:
-        YAML that `parse_yaml` reads as the same values. Keys keep their order.
-    """
+    """Serialize JSON values as YAML that `parse_yaml` reads as the same values. Keys keep their order."""
     return _convert_json_to_yaml(json.dumps(values))
 
 

@@ -10,14 +10,7 @@ from pathlib import PurePath
 
 
 def format_command(*arguments: object) -> str:
-    """Join a program and its arguments, quoted for a POSIX shell, or on Windows for cmd and PowerShell.
-
-    Args:
-        arguments: strings, paths or numbers, one for each argument.
-
-    Returns:
-        The command on one line.
-    """
+    """Join a program and its arguments, quoted for a POSIX shell, or on Windows for cmd and PowerShell."""
     is_posix_shell = sys.platform != "win32" or "MSYSTEM" in os.environ  # Git Bash sets it
     quote = shlex.quote if is_posix_shell else _quote_for_windows
     return " ".join(quote(_format_argument(argument)) for argument in arguments)

@@ -22,14 +22,7 @@ _CONTROL_CHARACTERS = re.compile(
 
 
 def short_repr(value: object) -> str:
-    """Format a value for an error message.
-
-    Args:
-        value: any object.
-
-    Returns:
-        Its `repr`, truncated to about 100 characters.
-    """
+    """Return the `repr` of a value for an error message, truncated to about 100 characters."""
     try:
         return _SHORT_REPR.repr(value)
     except ValueError:  # Python does not convert integers of more than 4300 digits to strings
@@ -37,15 +30,7 @@ def short_repr(value: object) -> str:
 
 
 def truncate(text: str, max_length: int = 400) -> str:
-    """Shorten a text to one line for an error message.
-
-    Args:
-        text: any text.
-        max_length: the maximum number of characters to keep.
-
-    Returns:
-        The text with its whitespace collapsed, followed by "..." if it was truncated.
-    """
+    """Collapse a text to one line for an error message. Beyond `max_length` characters, it ends with "..."."""
     line = " ".join(text.split())
     return line if len(line) <= max_length else f"{line[:max_length]}..."
 
@@ -66,16 +51,10 @@ def escape_control_characters(text: str) -> str:
 
 
 def mask_passwords(text: str) -> str:
-    """Hide the password of each URL in a text.
+    """Replace the password of each URL in a text with `[hidden]`.
 
     >>> mask_passwords("cannot open sftp://me:secret@example.com/runs")
     'cannot open sftp://me:[hidden]@example.com/runs'
-
-    Args:
-        text: any text.
-
-    Returns:
-        The text with `[hidden]` in place of each password.
     """
     return re.sub(r"(://[^/:\s]*:)(?!\d+/)\S*@", r"\1[hidden]@", text)  # digits followed by a slash are a port
 

@@ -24,14 +24,7 @@ def _wrap_in_list(value: object) -> object:
 
 
 def convert_numeric(value: object) -> object:
-    """Convert a NumPy value or a tensor without axes to Python's numbers and lists.
-
-    Args:
-        value: any object.
-
-    Returns:
-        The converted value, or `value` itself if it is none of these.
-    """
+    """Convert a NumPy value or a tensor without axes to Python's numbers and lists. Return others as they are."""
     is_numpy = type(value).__module__ == "numpy"
     is_scalar = getattr(value, "ndim", None) == 0
     if (is_numpy or is_scalar) and hasattr(value, "tolist"):

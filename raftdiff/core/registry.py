@@ -209,15 +209,9 @@ class Registry:
         return self._import(name, targets[name])
 
     def describe(self, name: str) -> str:
-        """Describe a plugin in one line.
+        """Return the first line of a plugin's docstring or, if it needs a missing package, how to install that.
 
         The source of a built-in plugin is parsed instead of imported, so that listing all of them is fast.
-
-        Args:
-            name: a registered name.
-
-        Returns:
-            The first line of its docstring or, if it needs a missing package, how to install that.
 
         Raises:
             ConfigError: the name is unknown.

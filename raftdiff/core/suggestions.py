@@ -41,15 +41,7 @@ _SYNONYMS = {
 
 
 def find_closest_name(name: str, names: Iterable[str]) -> str | None:
-    """Find the valid name that a misspelled name or a synonym may mean, ignoring case.
-
-    Args:
-        name: a name that was not recognized.
-        names: the valid names.
-
-    Returns:
-        The most similar of `names`, or None if none is similar.
-    """
+    """Find the one of `names` that a misspelled name or a synonym may mean, ignoring case. None if none is similar."""
     by_lowercase = {candidate.lower(): candidate for candidate in names}
     query = _SYNONYMS.get(name.lower(), name.lower())
     matches = get_close_matches(query, by_lowercase, n=1)
@@ -57,29 +49,17 @@ def find_closest_name(name: str, names: Iterable[str]) -> str | None:
 
 
 def suggest_name(name: str, names: Collection[str]) -> str:
-    """Suggest a valid name in place of an unknown one.
+    """Return a suffix for an error message that suggests the most similar of `names`, or "" if none is similar.
 
     >>> suggest_name("asthetic", ["clip", "aesthetic"])
     "; did you mean 'aesthetic'?"
-
-    Args:
-        name: a name that was not recognized.
-        names: the valid names.
-
-    Returns:
-        A suffix for an error message with the most similar name, or "" if no name is similar.
     """
     closest = find_closest_name(name, names)
     return f"; did you mean {closest!r}?" if closest else ""
 
 
 def check_choice(option: str, value: object, choices: object) -> None:
-    """Check that an option has one of the allowed values.
-
-    Args:
-        option: the name of the option, for the error message.
-        value: its value.
-        choices: a `Literal` type of strings.
+    """Check that an option has one of the values of `choices`, a `Literal` type of strings.
 
     Raises:
         ConfigError: the value is not one of `choices`.

@@ -59,11 +59,7 @@ def decode_image(where: str, source: bytes | Path, background: Color = WHITE) ->
 
 @contextmanager
 def open_image(where: str, source: bytes | Path) -> Iterator[ImageFile.ImageFile]:
-    """Context manager that opens an image file without decoding its pixels.
-
-    Args:
-        where: the file or row, for the error message.
-        source: the content of the file, or its path.
+    """Context manager that opens an image file without decoding its pixels. `where` names it in errors.
 
     Yields:
         The image, in its original mode and orientation.
@@ -93,9 +89,7 @@ def open_image(where: str, source: bytes | Path) -> Iterator[ImageFile.ImageFile
 def read_image_size(where: str, source: bytes | Path) -> tuple[int, int]:
     """Read the size of an image. Its pixels are decoded only if the file may be truncated.
 
-    Args:
-        where: the file or row, for the error message.
-        source: the content of the file, or its path.
+    `where` names the file or row in errors.
 
     Returns:
         The height and width in pixels, after EXIF rotation.
@@ -248,15 +242,7 @@ def make_aspect_ratio_buckets(size: Size) -> list[Size]:
 
 
 def find_closest_bucket(size: Size, sizes: Sequence[Size]) -> Size:
-    """Find the bucket for an image.
-
-    Args:
-        size: the height and width of the image.
-        sizes: the buckets, at least one.
-
-    Returns:
-        The bucket whose aspect ratio is closest on a log scale; the first in a tie.
-    """
+    """Return the bucket whose aspect ratio is closest to an image's on a log scale; the first in a tie."""
     return sort_buckets(size, sizes)[0]
 
 

@@ -102,10 +102,7 @@ def read_input_image(image: InputImage) -> torch.Tensor:
 
 
 def open_input_image(image: InputImage) -> Image.Image:
-    """Read an input image as a PIL image.
-
-    Returns:
-        An image of mode RGB.
+    """Read an input image as a PIL image of mode RGB.
 
     Raises:
         DataError: the file is missing or corrupt.
@@ -114,10 +111,7 @@ def open_input_image(image: InputImage) -> Image.Image:
 
 
 def check_mask(image: InputImage) -> None:
-    """Check that an inpainting mask selects something.
-
-    Args:
-        image: the mask, in which white marks the area to paint.
+    """Check that an inpainting mask selects something. White marks the area to paint.
 
     Raises:
         DataError: it is black everywhere, or cannot be read.

@@ -103,10 +103,7 @@ SCHEMAS = (
 
 
 def find_schema(row: DataRow) -> PreferenceSchema:
-    """Detect the format of a preference dataset.
-
-    Returns:
-        The first of `SCHEMAS` whose columns the row has.
+    """Detect the format of a preference dataset: the first of `SCHEMAS` whose columns the row has.
 
     Raises:
         DataError: no schema matches.

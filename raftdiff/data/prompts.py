@@ -250,12 +250,7 @@ def is_registered_source(source: str) -> bool:
 def serialize_source(
     source: PromptSource, *, image_arguments: Collection[str] = (), system_messages: bool = False
 ) -> str | list[str]:
-    """Convert a source of prompts to a value that a configuration file can hold.
-
-    Args:
-        source: as in `load_prompts`.
-        image_arguments: as in `load_prompts`.
-        system_messages: as in `load_prompts`.
+    """Convert a source of `load_prompts` to a value that a configuration file can hold.
 
     Returns:
         A path or name as a string, and plain texts as a list. Other prompts are saved to a file in the user's cache,

@@ -273,11 +273,7 @@ def combine_rewards(
 
 
 def drop_nan(values: Mapping[str, float]) -> dict[str, float]:
-    """Remove missing values from a mapping.
-
-    Returns:
-        The entries that are not NaN.
-    """
+    """Return the entries of a mapping that are not NaN."""
     return {name: value for name, value in values.items() if not math.isnan(value)}
 
 
@@ -431,9 +427,6 @@ class ObjectiveComparison:
 
 def compare_objectives(groups: Sequence[Group]) -> ObjectiveComparison | None:
     """Measure how well the objectives of a round agree.
-
-    Args:
-        groups: the scored samples of each prompt.
 
     Returns:
         The statistics, or None if fewer than two rewards have a weight or fewer than two samples have them all.

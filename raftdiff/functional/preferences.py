@@ -42,15 +42,7 @@ class Preference:
 def split_by_prompt(
     preferences: Sequence[Preference], fraction: float, seed: int = 0
 ) -> tuple[list[Preference], list[Preference]]:
-    """Split preferences so that no prompt is on both sides. See `choose_held_out_prompts`.
-
-    Args:
-        preferences: all preferences.
-        fraction: the approximate fraction of the prompts to hold out, 0 to 1.
-        seed: the seed of the split.
-
-    Returns:
-        The training preferences and the held-out preferences.
+    """Split preferences into training and held-out ones by prompt. See `choose_held_out_prompts`.
 
     Raises:
         DataError: there are fewer than two prompts.

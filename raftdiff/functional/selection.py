@@ -25,11 +25,7 @@ StdScope = Literal["group", "batch"]
 
 
 def reward_key(scored: ScoredSample) -> float:
-    """Return the combined reward of a sample, which is the default ranking key.
-
-    Args:
-        scored: a sample that has a reward.
-    """
+    """Return the combined reward of a sample that has one, which is the default ranking key."""
     assert scored.reward is not None
     return scored.reward
 
@@ -124,10 +120,6 @@ def _is_tied(group: Group) -> bool:
 def find_tied_for_last(groups: Sequence[Group], key: Key = reward_key) -> set[str]:
     """Find the samples that share the lowest key of their prompt, or of the whole round, with another sample.
 
-    Args:
-        groups: the scored samples of each prompt.
-        key: the value to rank by.
-
     Returns:
         Their ids. These include all samples of a prompt whose samples score the same, unless it has only one.
     """
@@ -158,43 +150,19 @@ def select_best_per_group(groups: Sequence[Group], keep: int = 1, *, key: Key = 
 
 
 def select_best_overall(groups: Sequence[Group], keep: int, *, key: Key = reward_key) -> list[ScoredSample]:
-    """Select the best samples of the whole round, regardless of their prompts (RAFT's `global` selection).
-
-    Args:
-        groups: the scored samples of each prompt.
-        keep: the total number of samples to keep.
-        key: the value to rank by.
-
-    Returns:
-        At most `keep` samples.
-    """
+    """Select the best `keep` samples of the whole round, regardless of their prompts (RAFT's `global` selection)."""
     return _keep_top_k(_rank_groups(groups, key), keep, key)
 
 
 def select_hybrid(groups: Sequence[Group], keep: int, *, key: Key = reward_key) -> list[ScoredSample]:
-    """Select the best sample of each prompt, then the best of those (the RAFT authors' diffusion notebook).
-
-    Args:
-        groups: the scored samples of each prompt.
-        keep: the total number of samples to keep.
-        key: the value to rank by.
-
-    Returns:
-        At most `keep` samples, all of different prompts.
-    """
+    """Select the best sample of each prompt, then the best `keep` of those (the RAFT authors' diffusion notebook)."""
     return _keep_top_k(select_best_per_group(groups, key=key), keep, key)
 
 
 def select_pareto_front(groups: Sequence[Group]) -> list[ScoredSample]:
-    """Select the samples of each prompt that no other sample dominates.
+    """Select the Pareto front of each prompt: the samples that no other sample dominates.
 
     A sample dominates another one if it is at least as good in every objective and better in one.
-
-    Args:
-        groups: the scored samples of each prompt.
-
-    Returns:
-        The Pareto front of each prompt.
     """
     selected = []
     for group in groups:
@@ -213,16 +181,7 @@ def _dominates(a: ScoredSample, b: ScoredSample) -> bool:
 
 
 def select_above_threshold(groups: Sequence[Group], threshold: float, *, key: Key = reward_key) -> list[ScoredSample]:
-    """Select the samples above a threshold (the filter of ReST, arXiv 2308.08998).
-
-    Args:
-        groups: the scored samples of each prompt.
-        threshold: the value that the key must exceed.
-        key: the value to compare.
-
-    Returns:
-        Every sample whose key is strictly above `threshold`.
-    """
+    """Select the samples whose key is strictly above a threshold (the filter of ReST, arXiv 2308.08998)."""
     return [scored for scored in _rank_groups(groups, key) if key(scored) > threshold]
 
 
@@ -244,9 +203,6 @@ def select_above_global(groups: Sequence[Group], threshold: float) -> list[Score
 
 def min_max_scale(groups: Sequence[Group]) -> dict[str, float]:
     """Scale rewards to [0, 1] by their minimum and maximum over all groups.
-
-    Args:
-        groups: the scored samples of each prompt.
 
     Returns:
         The scaled reward of each sample with a finite reward, by sample id. All are 0 if the rewards are equal.
@@ -327,9 +283,6 @@ def select_random_per_group(groups: Sequence[Group], keep: int = 1, *, round: in
 
 def centered_advantages(groups: Sequence[Group]) -> dict[str, float]:
     """Compute A = r - V(x), where the baseline V(x) is the prompt's mean reward, as in a one-step bandit.
-
-    Args:
-        groups: the scored samples of each prompt.
 
     Returns:
         The advantage of each sample with a finite reward, by sample id.

@@ -45,13 +45,7 @@ def count_rounds_per_checkpoint(config: RunConfig, algorithm: Algorithm) -> int:
 def get_stop_reason(config: RunConfig, reports: Sequence[RoundReport], spent: int) -> str | None:
     """Check the stopping conditions that do not depend on evaluations: empty rounds, overfitting and the budget.
 
-    Args:
-        config: the configuration of the run.
-        reports: the reports of the base model and of the finished rounds.
-        spent: the number of denoiser passes so far, without those of evaluations.
-
-    Returns:
-        Why the run stops, or None if it continues.
+    `spent` is the number of denoiser passes so far, without those of evaluations. Returns why the run stops, or None.
     """
     max_empty_rounds = max(MIN_EMPTY_ROUNDS, count_block_rounds(config))
     latest = reports[1:][-max_empty_rounds:]

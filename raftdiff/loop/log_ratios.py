@@ -32,12 +32,6 @@ def add_log_ratios(
     text, the loss is the negative log-likelihood, so this is the log-ratio itself. For images, it is a difference of
     surrogate evidence lower bounds with an arbitrary scale, so choose `kl_weight` by its effect.
 
-    Args:
-        context: its stop request is checked before each batch.
-        policy: the model to measure.
-        scored_samples: the samples of the round.
-        round: the round that generated them. It seeds the noise.
-
     Returns:
         Copies of `scored_samples` with `log_ratio` set, in the same order.
     """
@@ -71,12 +65,6 @@ def compute_text_log_ratios(
 
     Both terms use the sampling temperature. Unless `top_p` truncates the distribution, the mean estimates
     KL(p || p_reference).
-
-    Args:
-        context: its stop request is checked before each batch.
-        policy: the model to measure.
-        samples: the texts.
-        is_base: whether the reference sampled them, so that all log-ratios are 0.
 
     Returns:
         The log-ratio of each sample in nats, or an empty list if the policy does not generate text.

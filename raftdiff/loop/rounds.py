@@ -66,10 +66,7 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
 def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int = 0) -> None:
     """Run the remaining rounds, or until there is a reason to stop.
 
-    Args:
-        session: the run in progress.
-        reports: the reports of the base model and of the finished rounds. The report of each new round is appended.
-        first_step: the optimizer step at which the first of the remaining rounds resumes.
+    The report of each new round is appended to `reports`. The first of them resumes at optimizer step `first_step`.
     """
     run = session.run
     base = reports[0].evaluations[0]

@@ -179,10 +179,7 @@ class Run:
 class Session:
     """A run in progress in this process, with the state that its stages share.
 
-    Args:
-        run: the objects of the run.
-        stop: the stop request, which stages check at their safe points.
-        lock: the lock of the run folder, in the process that writes to it.
+    `lock` is the lock of the run folder, in the process that writes to it.
     """
 
     def __init__(self, run: Run, stop: StopRequest, lock: RunLock | None = None):

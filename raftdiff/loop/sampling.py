@@ -19,12 +19,8 @@ from .run import Session
 def choose_prompts(session: Session, round: int, tied_ids: Sequence[Sequence[str]]) -> list[Prompt]:
     """Choose the prompts of a round. All processes must call this.
 
-    Those of a prompt writer are read from the run folder.
-
-    Args:
-        session: the run in progress.
-        round: the round number, from 1.
-        tied_ids: the `RoundReport.tied_prompts` of each finished round, from round 1.
+    Those of a prompt writer are read from the run folder. `tied_ids` has the `RoundReport.tied_prompts` of each
+    finished round, from round 1.
     """
     run = session.run
     config = run.config

@@ -70,17 +70,7 @@ def load_scores(store: SampleStore, round: int, combination: RewardCombination) 
 def describe_missing_data(
     store: SampleStore, report: RoundReport, groups: Sequence[Group], rewards: Iterable[str]
 ) -> str | None:
-    """Describe which samples and scores of a finished round are missing from the store.
-
-    Args:
-        store: the store of the run.
-        report: the report of the round.
-        groups: what `load_scores` returned for the round.
-        rewards: the names of the rewards whose scores are expected.
-
-    Returns:
-        One line of text, or None if nothing is missing.
-    """
+    """Describe in one line what the result of `load_scores` lacks of a finished round, or return None if nothing."""
     round = report.phase.sampled_round
     samples = [scored.sample for group in groups for scored in group.samples]
     scores = store.read_scores(round)

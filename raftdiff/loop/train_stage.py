@@ -30,15 +30,6 @@ def train_round(
 ) -> dict[str, float]:
     """Take the optimizer steps of a round, with a checkpoint every `training.save_every_steps`.
 
-    Args:
-        session: the run in progress.
-        round: the round number.
-        phase: the round's position in the schedule of the algorithm.
-        groups: the scored samples by prompt.
-        examples: the examples to train on.
-        reports: the reports of the base model and of the earlier rounds.
-        first_step: the optimizer step to resume from.
-
     Returns:
         The mean metrics of the round. See `Learner.train`. With held-out examples, also their loss.
 

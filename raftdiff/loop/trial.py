@@ -56,9 +56,6 @@ class _Failure(NamedTuple):
 def probe_servers(run: Run) -> None:
     """Check the servers of the teacher and the rewards, which the trial step does not call.
 
-    Args:
-        run: the run, before its first round.
-
     Raises:
         ConfigError: a server rejects or ignores something that the run depends on.
         EndpointError: a server is unreachable.
@@ -72,10 +69,8 @@ def probe_servers(run: Run) -> None:
 def run_trial_step(run: Run) -> None:
     """Take one sample through scoring, the loss and the backward pass, and undo it. All processes must call this.
 
-    Every process takes the same sample, because sharded weights need the same passes in each.
-
-    Args:
-        run: the run, before its first round or before its checkpoint is loaded.
+    Every process takes the same sample, because sharded weights need the same passes in each. Call this before the
+    first round, or before a checkpoint is loaded.
 
     Raises:
         TrainingError: a stage raised an exception that is not one of raftdiff's. It is chained as the cause.

@@ -76,12 +76,7 @@ def get_default_resolution(denoiser: Any) -> int:
 
 
 def make_denoiser_inputs(denoiser: Any, height: int, width: int) -> dict[str, Any]:
-    """Build the inputs that a pipeline passes to its denoiser for one image.
-
-    Args:
-        denoiser: a UNet or transformer of diffusers.
-        height: of the image, in pixels.
-        width: of the image, in pixels.
+    """Build the inputs that a pipeline passes to its UNet or transformer for one image, whose size is in pixels.
 
     Returns:
         Keyword arguments of `denoiser.forward`, with tensors of zeros on the default device.
@@ -178,12 +173,7 @@ def make_denoiser_inputs(denoiser: Any, height: int, width: int) -> dict[str, An
 
 
 def make_dummy_latents(vae: Any, height: int, width: int) -> torch.Tensor:
-    """Build the latents that a VAE decodes to one image.
-
-    Args:
-        vae: an autoencoder of diffusers.
-        height: of the image, in pixels.
-        width: of the image, in pixels.
+    """Build the latents that a VAE decodes to one image, whose size is in pixels.
 
     Returns:
         Zeros `[1, channels, height / 8, width / 8]`. For a video VAE, an axis with one frame follows the channels.

@@ -165,12 +165,9 @@ def _make_factory(value: Any) -> Callable[[], Any]:
 
 @contextmanager
 def fake_gpu(precision: torch.dtype) -> Iterator[str]:
-    """Context manager in which new tensors are fake CUDA tensors, and attention uses the fused kernel.
+    """Context manager in which new tensors are fake CUDA tensors, and attention uses the fused kernel in this dtype.
 
     It patches functions of torch for the whole process, so no other thread may run a model meanwhile.
-
-    Args:
-        precision: the dtype that attention computes in.
 
     Yields:
         The device type of the tensors. It is `cpu` if torch is built without CUDA.

@@ -99,11 +99,7 @@ def classify_gain(
 
 
 def group_by_guidance(rows: Sequence[MetricRow]) -> list[tuple[str, list[MetricRow]]]:
-    """Split a table into sections.
-
-    Returns:
-        The label and the rows of each guidance scale.
-    """
+    """Split a table into the label and the rows of each guidance scale."""
     return [(guidance, list(group)) for guidance, group in groupby(rows, lambda row: row.guidance)]
 
 
@@ -145,13 +141,7 @@ def get_metric_roles(evaluation: Evaluation, trained: Collection[str]) -> dict[s
 def build_results_table(
     base: Sequence[Evaluation], aligned: Sequence[Evaluation], trained: Collection[str], penalties: Collection[str] = ()
 ) -> Table:
-    """Build the table that is printed at the end of a run.
-
-    Args:
-        base: the evaluations of the base model, one for each guidance scale.
-        aligned: those of the aligned model.
-        trained: the names of the rewards that the run trains on.
-        penalties: the names of the rewards for which lower is better.
+    """Build the table that is printed at the end of a run. See `build_metric_rows` for the arguments.
 
     Returns:
         A table with each metric's means, gain and 95% confidence interval. The prediction norm is left to the report.

@@ -46,13 +46,7 @@ class Tracker:
         pass
 
     def log(self, round: int, values: Mapping[str, float], samples: Sequence[Sample]) -> None:
-        """Log a round.
-
-        Args:
-            round: the round, or 0 for the base model.
-            values: its metrics by name.
-            samples: some held-out images.
-        """
+        """Log the metrics and some held-out images of a round. Round 0 is the base model."""
 
     @contextmanager
     def _suppress_errors(self) -> Iterator[None]:

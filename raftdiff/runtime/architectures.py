@@ -42,12 +42,7 @@ def describe_architecture(config: PreTrainedConfig) -> str:
 
 
 def check_architecture(model_class: type[PreTrainedModel], config: PreTrainedConfig, name: str) -> None:
-    """Check that a model was saved for the task that it is loaded for.
-
-    Args:
-        model_class: the class that will load it, such as `AutoModelForCausalLM` or `CLIPModel`.
-        config: the configuration of the model.
-        name: its Hub id or folder, for the error message.
+    """Check that a model was saved for the task of the class that will load it, such as `AutoModelForCausalLM`.
 
     Raises:
         WeightsError: the model has another architecture or task.

@@ -24,23 +24,13 @@ Value = TypeVar("Value")
 def parallel_map(accelerator: Accelerator, work: Sequence[Key], call: Callable[[Key], Value]) -> dict[Key, Value]:
     """Apply a function to items that are divided among the processes. All processes must call this.
 
-    Args:
-        accelerator: connects the processes.
-        work: hashable items, the same in every process.
-        call: the function. Its results must be picklable.
-
-    Returns:
-        The result for each item, in every process.
+    The items must be hashable and the same in every process, and the results picklable. Every process gets them all.
     """
     return all_gather({key: call(key) for key in rank_slice(accelerator, work)})
 
 
 def rank_slice(accelerator: Accelerator, work: Sequence[Key]) -> Sequence[Key]:
-    """Select the items of this process, round-robin.
-
-    Returns:
-        `work[rank::num_processes]`.
-    """
+    """Select the items of this process, round-robin."""
     return work[accelerator.process_index :: accelerator.num_processes]
 
 

@@ -37,11 +37,7 @@ HTTP_STATUS_REMEDIES = {
 
 
 def find_cached_model_index(repo_id: str, revision: str | None) -> Path | None:
-    """Find the index of a standard or modular pipeline in the Hub's cache, without contacting the Hub.
-
-    Returns:
-        The file, or None if it has not been downloaded.
-    """
+    """Find the index of a standard or modular pipeline in the Hub's cache, without contacting the Hub, or None."""
     from huggingface_hub import try_to_load_from_cache
 
     for name in MODEL_INDEX_NAMES:

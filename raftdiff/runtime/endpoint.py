@@ -171,10 +171,7 @@ class Endpoint:
         return answers
 
     def post(self, request: Request) -> RequestError | None:
-        """Send one request, and ignore the body of its response.
-
-        Returns:
-            The RequestError if it failed, otherwise None.
+        """Send one request, and ignore the body of its response. Return the error if it failed.
 
         Raises:
             ConfigError: the server rejects the key, or does not know the model or the URL.

@@ -105,11 +105,7 @@ def gather_to_cpu(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def distribute(tensor: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
-    """Move a tensor to the device of another, and shard it in the same way.
-
-    Returns:
-        The tensor on that device, as a DTensor if `like` is one.
-    """
+    """Move a tensor to the device of another, and shard it in the same way."""
     if isinstance(tensor, DTensor) or not isinstance(like, DTensor):
         return tensor.to(like.device)
     return distribute_tensor(tensor.to(like.device), like.device_mesh, like.placements, src_data_rank=None)

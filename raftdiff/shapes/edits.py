@@ -87,11 +87,7 @@ def parse_edit(text: str) -> Edit:
 
 
 def random_edit(rng: np.random.Generator, kind: EditKind | None = None) -> tuple[Edit, Scene, Scene]:
-    """Sample an edit of a scene with two objects of different shapes and colors.
-
-    Args:
-        rng: the random number generator.
-        kind: the kind of edit; random by default.
+    """Sample an edit, of a random kind by default, of a scene with two objects of different shapes and colors.
 
     Returns:
         The edit, the scene before it, and the scene after it.

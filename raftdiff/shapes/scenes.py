@@ -174,15 +174,7 @@ def shape_depth(shape: str, u: np.ndarray, v: np.ndarray) -> np.ndarray:
 
 
 def render(scene: Scene, size: int = 64) -> np.ndarray:
-    """Render a scene with antialiasing.
-
-    Args:
-        scene: the scene.
-        size: the width and height in pixels.
-
-    Returns:
-        The image, uint8 [size, size, 3].
-    """
+    """Render a scene with antialiasing, uint8 [size, size, 3]."""
     paint = _PAINTERS[scene.style]
     centers = (np.arange(size, dtype=np.float32) + 0.5) * np.float32(CANVAS / size)
     canvas = np.empty((size, size, 3), dtype=np.float32)

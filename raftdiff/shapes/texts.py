@@ -225,13 +225,7 @@ def random_translation_caption(rng: np.random.Generator, *, unseen: bool = False
 
 
 def random_text(task: str, rng: np.random.Generator, *, noisy: bool = True) -> TextExample:
-    """Sample an example of the training corpus.
-
-    Args:
-        task: a key of `TASKS`.
-        rng: the random number generator.
-        noisy: whether translations have the errors of `mistranslate`.
-    """
+    """Sample a training example for one of `TASKS`. With `noisy`, translations have the errors of `mistranslate`."""
     if task == "translation":
         caption = random_translation_caption(rng)
         source = to_french(caption)
@@ -257,16 +251,6 @@ def mistranslate(caption: Caption, rng: np.random.Generator) -> Caption:
 
 
 def generate_corpus(task: str, count: int, seed: int, *, noisy: bool = True) -> list[TextExample]:
-    """Generate training examples for one task.
-
-    Args:
-        task: a key of `TASKS`.
-        count: the number of examples.
-        seed: the random seed.
-        noisy: whether translations have the errors of `mistranslate`.
-
-    Returns:
-        The examples, which may repeat.
-    """
+    """Generate `count` examples with `random_text`. They may repeat."""
     rng = np.random.default_rng(seed)
     return [random_text(task, rng, noisy=noisy) for _ in range(count)]

@@ -63,10 +63,7 @@ class Checkpoint:
             raise ResumeError(f"{path} cannot be read ({truncate(str(error))}); {RESTORE_HINT}") from error
 
     def file(self, name: str) -> bytes:
-        """Read a file of the checkpoint.
-
-        Args:
-            name: the file name, such as "metrics.jsonl".
+        """Read a file of the checkpoint, such as "metrics.jsonl".
 
         Raises:
             ResumeError: the checkpoint has no such file.

@@ -122,10 +122,7 @@ def read_verified(path: Path) -> bytes:
 
 
 def sha256(path: Path) -> str:
-    """Hash a file without loading it into memory.
-
-    Returns:
-        Its SHA-256 in hexadecimal.
+    """Return the SHA-256 of a file in hexadecimal, without loading the file into memory.
 
     Raises:
         OSError: it cannot be read, or `check_regular` rejects it.
@@ -151,12 +148,7 @@ def check_regular(path: Path) -> None:
 def write_file(path: Path, data: bytes, *, durable: bool = True) -> None:
     """Write a file atomically and flush it to disk. Readers see either the old or the new content.
 
-    Creates missing parent folders.
-
-    Args:
-        path: the file.
-        data: its new content.
-        durable: whether to flush. Otherwise, a power failure can leave a corrupt file.
+    Creates missing parent folders. Unless `durable`, it is not flushed, and a power failure can leave a corrupt file.
 
     Raises:
         StorageError: the file cannot be written. The old one is unchanged, and no other file is left.
@@ -205,11 +197,7 @@ def wrap_read_errors(where: str | Path) -> Iterator[None]:
 
 
 def check_writable(*, files: Collection[Path] = (), folders: Collection[Path] = ()) -> None:
-    """Check that a run can write to these paths.
-
-    Args:
-        files: paths that must be files, if they exist.
-        folders: paths that must be folders, if they exist.
+    """Check that a run can write to these paths, and that those that exist are files or folders as expected.
 
     Raises:
         StorageError: a path, or anything below it, is a symbolic link, which could lead anywhere, or a pipe or device,
@@ -556,12 +544,7 @@ def _exchange(first: Path, second: Path) -> bool:
 
 
 def write_csv(path: Path, header: Iterable[str], rows: Iterable[Iterable[object]]) -> None:
-    """Write a CSV file atomically.
-
-    Args:
-        path: the file.
-        header: the column names.
-        rows: the cells of each row. None becomes an empty cell.
+    """Write a CSV file atomically. None becomes an empty cell.
 
     Raises:
         StorageError: the file cannot be written.

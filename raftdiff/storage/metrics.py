@@ -94,10 +94,7 @@ def _add_final_evaluations(reports: list[RoundReport], metrics_path: Path) -> li
 
 
 def parse_metrics(data: bytes, path: Path) -> list[RoundReport]:
-    """Parse the content of a metrics.jsonl.
-
-    Returns:
-        One report per line, with NaN for null.
+    """Parse the content of a metrics.jsonl into one report per line, with NaN for null.
 
     Raises:
         DataError: a line is not a round report of this version, a round is missing, or round 0 has no evaluation.
@@ -147,9 +144,7 @@ def needs_resume(run_folder: Path) -> bool:
 def find_comfyui_lora(run_folder: Path, round: int | None = None) -> Path | None:
     """Find the file for ComfyUI that a run wrote with its folder `lora`, even if the run has been renamed since.
 
-    Args:
-        run_folder: the run folder.
-        round: if given, a file of any other round is ignored.
+    With `round`, a file of any other round is ignored.
     """
     try:
         meta = read_meta(RunPaths(run_folder).lora)

@@ -401,20 +401,12 @@ class SampleStore:
 
 
 def open_evaluation_store(run_folder: Path, guidance_scale: float) -> SampleStore:
-    """Open the store of a run's evaluation samples.
-
-    Returns:
-        The store. Its round 0 has the samples of the base model.
-    """
+    """Open the store of a run's evaluation samples. Its round 0 has those of the base model."""
     return SampleStore(RunPaths(run_folder).evaluation_at(guidance_scale))
 
 
 def open_baseline_store(run_folder: Path) -> SampleStore:
-    """Open the store of the base model's samples for `ReferenceReward.set_baseline`.
-
-    Returns:
-        The store. It has only round 0.
-    """
+    """Open the store of the base model's samples for `ReferenceReward.set_baseline`. It has only round 0."""
     return SampleStore(RunPaths(run_folder).baseline)
 
 

@@ -34,14 +34,7 @@ def compute_round_size(config: TrainingConfig, num_examples: int, min_steps: int
     """Divide the examples of a round into optimizer steps.
 
     A round ends after `config.steps` or `config.epochs`, whichever comes first, or after one epoch if neither is set.
-
-    Args:
-        config: the training settings.
-        num_examples: the number of examples in the round.
-        min_steps: the result of `get_min_steps`. Unless the settings fix the batches, they shrink to reach it.
-
-    Returns:
-        The size of the round. It has no steps and no rows without examples.
+    Unless the settings fix the batches, they shrink to reach `min_steps`. Without examples, there are no steps.
     """
     batch_size: int | Fraction = config.max_batch_size
     if not num_examples:

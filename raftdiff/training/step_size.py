@@ -55,11 +55,6 @@ class TrainingRound:
 class StepSize:
     """The learning rates of a run's optimizer steps.
 
-    Args:
-        config: the training settings.
-        modality: `image` or `text`.
-        rounds: the number of rounds in the run.
-
     Attributes:
         controller: finds the learning rate. None if the settings state it.
     """

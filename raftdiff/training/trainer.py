@@ -48,13 +48,6 @@ NUM_ROUNDING_EXAMPLES = 32  # passed to `Algorithm.measure_rounding`
 class Trainer:
     """The optimizer of a policy, and the copies of its trained weights. `Learner` decides which steps it takes.
 
-    Args:
-        policy: the model to train.
-        algorithm: provides the loss.
-        config: the training settings.
-        seed: the seed of the run.
-        accelerator: connects the processes.
-
     Attributes:
         ema: the average of the weights, with `training.ema_decay`.
         old: the weights from the start of the round while it trains, after `keep_old_weights`.

@@ -19,10 +19,6 @@ def correct_for_choice(history: History, pair: PairedEvaluation) -> PairedEvalua
 
     If `pair` has the same samples, that is Bonferroni's correction. On fresh seeds, the round may still suit these
     prompts by luck, so each interval is extended by `estimate_choice_bias`.
-
-    Args:
-        history: the interim evaluations.
-        pair: an evaluation on the run's held-out prompts.
     """
     if pair.num_candidates == 1:
         pair = replace(pair, choice_bias=_estimate_biases(history, History.from_pair(history.config, pair), pair.round))

@@ -73,16 +73,9 @@ def distinct_2(texts: Sequence[str]) -> float:
 
 
 def text_distance(first: str, second: str) -> float:
-    """Compute the Jaccard distance between the bigrams of two texts.
+    """Compute the Jaccard distance between the bigrams of two texts, from 0 to 1. It is 0 for two empty texts.
 
     A text without bigrams is compared by its words.
-
-    Args:
-        first: a text.
-        second: the text to compare it with.
-
-    Returns:
-        A value from 0 to 1. Two empty texts have distance 0.
     """
     return _compute_jaccard_distance(_collect_ngrams(first), _collect_ngrams(second))
 
@@ -212,14 +205,7 @@ def compute_diversity(samples: Sequence[Sample], features: Features | None = Non
 
 
 def group_by_prompt(samples: Sequence[Sample]) -> dict[str, list[Sample]]:
-    """Group samples by their prompt.
-
-    Args:
-        samples: samples of any prompts.
-
-    Returns:
-        The samples of each prompt in their original order, by prompt id.
-    """
+    """Group samples by prompt id, in their original order."""
     groups: dict[str, list[Sample]] = {}
     for sample in samples:
         groups.setdefault(sample.prompt.id, []).append(sample)
@@ -228,10 +214,6 @@ def group_by_prompt(samples: Sequence[Sample]) -> dict[str, list[Sample]]:
 
 def sample_distance(before: Sample, after: Sample) -> float:
     """Compute the distance between two samples of the same prompt and seed.
-
-    Args:
-        before: the sample of one model.
-        after: the sample of another model.
 
     Returns:
         A value from 0 to 1: `text_distance` for texts, and the RMS difference of pixels at 32x32 for images. NaN if

@@ -57,14 +57,7 @@ def count_samples(evaluation: Evaluation) -> int:
 
 
 def is_truncated(sample: Sample) -> bool:
-    """Check whether a text was truncated at the token limit.
-
-    Args:
-        sample: any sample.
-
-    Returns:
-        True for a completion that did not end by itself. False for images.
-    """
+    """Return True for a text that was truncated at the token limit, and False for other texts and for images."""
     return sample.completion is not None and not sample.completion.finished
 
 

@@ -45,9 +45,6 @@ def check_finite(samples: Sequence[Sample], config: RunConfig, *, trained_rounds
 def check_any_valid(samples: Sequence[Sample]) -> None:
     """Check that the base model's evaluation has a valid sample, without which no gain can be measured.
 
-    Args:
-        samples: the base model's samples on the held-out prompts.
-
     Raises:
         SamplingError: all samples are invalid.
     """

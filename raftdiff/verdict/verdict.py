@@ -115,13 +115,7 @@ class Finding(NamedTuple):
 def compute_run_verdict(
     config: RunConfig, reports: Sequence[RoundReport], blind_test: BlindTest | None = None
 ) -> Verdict:
-    """Choose the round to export, and judge it.
-
-    Args:
-        config: the settings of the run.
-        reports: the reports of all rounds. At least the base model must have been evaluated.
-        blind_test: see `judge_model`.
-    """
+    """Choose the round to export, and judge it with `judge_model`. At least the base model must be evaluated."""
     history = History.from_reports(config, reports)
     if not history.rounds:
         message = "Only the base model has been evaluated so far."

@@ -207,10 +207,7 @@ def _reject_transformers_model(model: ModelConfig, path: str) -> None:
 
 
 def get_pipeline_class(model: ModelConfig) -> type | None:
-    """Find the class of a pipeline without loading its weights.
-
-    Returns:
-        The class, or None if it cannot be determined.
+    """Find the class of a pipeline without loading its weights, or return None if it cannot be determined.
 
     Raises:
         ConfigError: the blocks of a modular pipeline do not fit.
@@ -612,10 +609,7 @@ def build_meta_pipeline(model: ModelConfig) -> DiffusionPipeline:
 
 
 def build_empty_components(model: ModelConfig) -> dict[str, torch.nn.Module]:
-    """Build the denoiser, the VAE and the text encoders of a pipeline on the `meta` device.
-
-    Returns:
-        The models by component name.
+    """Build the denoiser, the VAE and the text encoders of a pipeline on the `meta` device, by component name.
 
     Raises:
         WeightsError: model_index.json cannot be read, or a model is from neither diffusers nor transformers.

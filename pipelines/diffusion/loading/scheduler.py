@@ -27,10 +27,7 @@ Component = TypeVar("Component")
 def configure_scheduler(pipeline: DiffusionPipeline, model: ModelConfig, num_inference_steps: int | None) -> None:
     """Give a loaded pipeline the scheduler that it is sampled and trained with.
 
-    Args:
-        pipeline: the pipeline, which is changed in place.
-        model: the model settings.
-        num_inference_steps: the number of denoising steps, or None if it varies.
+    The pipeline is changed in place. `num_inference_steps` is None if it varies.
 
     Raises:
         ConfigError: `model.scheduler` is unknown, or does not support the model's noise schedule.

@@ -61,11 +61,7 @@ TRAINING_STATE = re.compile(
 
 
 def is_single_file(path: str) -> bool:
-    """Return True if a path names a checkpoint file rather than a folder or hub id.
-
-    Args:
-        path: the path, which need not exist.
-    """
+    """Return True if a path, which need not exist, names a checkpoint file rather than a folder or hub id."""
     return Path(path).suffix in SINGLE_FILE_SUFFIXES and not Path(path).is_dir()
 
 

@@ -89,10 +89,7 @@ def list_image_arguments(pipeline_class: type) -> list[str]:
 
 
 def list_required_images(pipeline: DiffusionPipeline) -> list[str]:
-    """List the image arguments that a pipeline cannot run without.
-
-    Args:
-        pipeline: a pipeline or a pipeline class.
+    """List the image arguments that a pipeline or a pipeline class cannot run without.
 
     Returns:
         Parameter names of its `__call__`. They include `ip_adapter_image` if an IP-Adapter is loaded.

@@ -30,12 +30,7 @@ Value = TypeVar("Value")
 
 
 class LruCache(Generic[Value]):
-    """A thread-safe least-recently-used cache with a limit in bytes.
-
-    Args:
-        max_bytes: the limit on the total size of the values.
-        get_size: returns the size of a value in bytes.
-    """
+    """A thread-safe least-recently-used cache, in which the `get_size` of all values is at most `max_bytes`."""
 
     def __init__(self, max_bytes: int, get_size: Callable[[Value], int]):
         self._max_bytes = max_bytes
@@ -45,11 +40,7 @@ class LruCache(Generic[Value]):
         self._lock = threading.Lock()
 
     def get(self, key: Hashable) -> Value | None:
-        """Look up a value and mark it as the most recently used.
-
-        Returns:
-            The value, or None if it is not cached.
-        """
+        """Return a value and mark it as the most recently used, or return None if it is not cached."""
         with self._lock:
             if key in self._values:
                 self._values.move_to_end(key)
@@ -101,12 +92,7 @@ class EncodingCache:
         return values
 
     def get_or_encode(self, key: tuple, encode: Callable[[], tuple]) -> tuple:
-        """Look up values, and compute and add them on a cache miss.
-
-        Args:
-            key: a key as for `add`.
-            encode: computes the values.
-        """
+        """Look up values, and on a cache miss compute them with `encode` and `add` them."""
         values = self.get(key)
         if values is None:
             values = encode()

@@ -19,9 +19,7 @@ from raftdiff.verdict.diversity import Signature, compute_diversity, compute_sig
 class DistanceCollector:
     """Collects the signatures and the features of an evaluation's samples, while they are loaded for the rewards.
 
-    Args:
-        samples: the samples of the evaluation.
-        features: the feature extractor that measures diversity, if any.
+    `features`, if given, measures the diversity.
     """
 
     def __init__(self, samples: Sequence[Sample], features: Features | None):

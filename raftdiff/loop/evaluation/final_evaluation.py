@@ -74,10 +74,7 @@ def complete_last_report(session: Session, reports: list[RoundReport]) -> None:
 def repeat_final_evaluation(run: Run, round: int, num_candidates: int) -> dict[FinalPart, PairedEvaluation]:
     """Evaluate the policy as a run evaluates its result, on the same seeds, but without writing to its folder.
 
-    Args:
-        run: the run, with the adapter to evaluate in its policy.
-        round: the round of that adapter.
-        num_candidates: the number of rounds that the run has evaluated on these prompts.
+    The policy must have the adapter of `round`. The run has evaluated `num_candidates` rounds on these prompts.
     """
     config = run.config
     with (

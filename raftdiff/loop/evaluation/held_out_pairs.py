@@ -29,12 +29,6 @@ def add_pair_accuracy(run: Run, context: Context, round: int, evaluation: Evalua
     chosen sample more than the base model does. A pair counts if its margin h is above 0, where h is the difference in
     `functional.losses.preference`. The base model has 50%, because a tie counts half.
 
-    Args:
-        run: the run, with its held-out pairs.
-        context: its stop request is checked before each pair.
-        round: the evaluated round; 0 for the base model.
-        evaluation: the evaluation of that round.
-
     Returns:
         A copy of `evaluation` with the metric `HELD_OUT_PAIRS` and, after round 0, its gain.
     """

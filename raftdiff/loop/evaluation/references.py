@@ -44,11 +44,7 @@ def set_baselines(run: Run, context: Context, folder: Path) -> None:
 
 
 def restore_baseline(reward: Reward, run_folder: Path) -> None:
-    """Give a reward the baseline that a run has stored, so that it scores as it did there.
-
-    Args:
-        reward: any reward of that run. Nothing happens unless it needs a baseline.
-        run_folder: the run folder.
+    """Give a reward that needs a baseline the one that a run has stored, so that it scores as it did there.
 
     Raises:
         DataError: samples of the baseline are missing or corrupt.

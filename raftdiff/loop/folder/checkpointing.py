@@ -18,15 +18,9 @@ from raftdiff.verdict.history import History
 
 
 def save_checkpoint(session: Session, round: int, step: int, reports: Sequence[RoundReport]) -> None:
-    """Save a checkpoint.
+    """Save a checkpoint after `round` finished rounds and `step` optimizer steps of the next one.
 
     All processes must call this, because sharded state has to be gathered. The main process writes the files.
-
-    Args:
-        session: the run in progress.
-        round: the number of finished rounds.
-        step: the number of optimizer steps taken in the next round.
-        reports: the reports of the base model and of the finished rounds.
     """
     run = session.run
     costs = session.sum_costs() if step else ()  # those of finished rounds are in their reports

@@ -32,11 +32,7 @@ DEVICE_OPTIONS = ("device", "dtype")  # of a reward
 
 
 def check_run_format(folder: Path, *, has_user_objects: bool = False) -> None:
-    """Check that a folder has no run of an earlier format, without writing to it.
-
-    Args:
-        folder: the run folder, which need not exist.
-        has_user_objects: whether to advise a call of `align` instead of a command.
+    """Check that a folder, which need not exist, has no run of an earlier format, without writing to it.
 
     Raises:
         ResumeError: it has one. The message says how to continue from its LoRA.

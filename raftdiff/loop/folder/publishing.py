@@ -68,18 +68,7 @@ def summarize_round(
 ) -> RoundReport:
     """Build the report of a round from its stages up to training. All processes must call this.
 
-    Args:
-        session: the run in progress. Its costs since the last report are collected and reset.
-        round: the round number; 0 for the base model.
-        phase: the round's position in the schedule of the algorithm.
-        groups: the scored samples by prompt.
-        moments: the running statistics of each reward by its name.
-        examples: the selected training examples.
-        training: the mean training metrics.
-        base: the evaluation of the base model, which sets the scale of the combined reward.
-
-    Returns:
-        The report, which becomes one line of metrics.jsonl.
+    The costs since the last report are collected and reset. `base` sets the scale of the combined reward.
     """
     run = session.run
     if run.algorithm.trains_on == "samples and data":
@@ -146,15 +135,7 @@ def _combine_as_in_evaluations(session: Session, samples: Sequence[ScoredSample]
 
 
 def publish_base(session: Session, evaluations: tuple[Evaluation, ...]) -> RoundReport:
-    """Record the evaluations of the base model as round 0. All processes must call this.
-
-    Args:
-        session: the run in progress.
-        evaluations: one for each guidance scale.
-
-    Returns:
-        The report of round 0.
-    """
+    """Record the base model's evaluations as round 0, and return its report. All processes must call this."""
     report = summarize_round(
         session, 0, Phase(sampled_round=0), groups=[], moments={}, examples=[], training={}, base=evaluations[0]
     )
@@ -174,11 +155,6 @@ def publish_round(session: Session, report: RoundReport, earlier: Sequence[Round
 
     A small round has a LoRA and a checkpoint only if it ends a block (`count_block_rounds`) or the run.
     report.html is updated too, within the time that `Session.report_budget` allows. `finish_run` always writes it.
-
-    Args:
-        session: the run in progress.
-        report: the report of the round.
-        earlier: the reports of the base model and of all earlier rounds.
     """
     run = session.run
     reports = [*earlier, report]
@@ -225,13 +201,7 @@ def save_round_lora(session: Session, round: int) -> None:
 
 
 def republish_round(session: Session, report: RoundReport, earlier: Sequence[RoundReport]) -> None:
-    """Replace the metrics and the checkpoint of the last round. All processes must call this.
-
-    Args:
-        session: the run in progress.
-        report: the new report of the last round.
-        earlier: the reports of the base model and of all earlier rounds.
-    """
+    """Replace the metrics and the checkpoint of the last round. All processes must call this."""
     session.wait_for_everyone()  # the others may still be reading the checkpoint
     if session.is_main:
         session.check_lock()
@@ -303,10 +273,7 @@ def export_if_evaluation_fails(session: Session, reports: Sequence[RoundReport])
 def finish_run(session: Session, reports: Sequence[RoundReport], *, failed_stage: str | None = None) -> Result:
     """Load the best round's adapter into the policy, export it, and write the report. All processes must call this.
 
-    Args:
-        session: the run in progress.
-        reports: the reports of the base model and of all finished rounds.
-        failed_stage: the stage whose error ends the run, if any. The manifest of the adapter records it.
+    The manifest of the adapter records `failed_stage`, the stage whose error ends the run.
 
     Returns:
         The result. In the main process, its `notes` list any problems with the export, model card and report.

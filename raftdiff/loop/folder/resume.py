@@ -86,10 +86,6 @@ def discard_run(folder: Path) -> None:
 def start_or_resume(session: Session, *, resume: bool) -> int:
     """Take a trial step, prepare the run folder, and load the newest checkpoint. All processes must call this.
 
-    Args:
-        session: the run to start.
-        resume: whether to resume the run in the folder. Otherwise, the folder must not contain one.
-
     Returns:
         The number of optimizer steps that the next round has already taken.
 

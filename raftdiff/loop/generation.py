@@ -108,22 +108,17 @@ def _make_jobs(
     return jobs
 
 
-def count_stored(
+def list_stored_jobs(
     jobs: Sequence[Sample],
     store: SampleStore,
     round: int,
     accelerator: Accelerator,
     *,
     keeps_other_samples: bool = False,
-) -> int:
-    """Count the jobs that `generate_missing` would find in the store. All processes must call this."""
+) -> list[Sample]:
+    """List the jobs that `generate_missing` would find in the store. All processes must call this."""
     stored = _index_by_id(_find_stored_shards(None if keeps_other_samples else jobs, store, round, accelerator))
-    return sum(job.id in stored for job in jobs)
-
-
-def find_stored_ids(jobs: Sequence[Sample], store: SampleStore, round: int, accelerator: Accelerator) -> set[str]:
-    """Return the ids of the jobs that `count_stored` counts."""
-    return set(_index_by_id(_find_stored_shards(jobs, store, round, accelerator)))
+    return [job for job in jobs if job.id in stored]
 
 
 def _find_stored_shards(

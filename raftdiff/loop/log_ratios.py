@@ -43,17 +43,17 @@ def add_log_ratios(
         seed = derive_sample_seed(context.config.seed, round, "log-ratio", indices[0])
         noise = policy.draw_noise(batch, torch.Generator().manual_seed(seed))
         noise = replace(noise, dropped_B=torch.zeros_like(noise.dropped_B))
-        return partial(_estimate_log_ratios, policy, batch, noise)
+        return lambda rows: estimate_log_ratios(policy, read_tensors(batch[rows], images=False), noise.rows(rows))
 
     log_ratios = _map_batches(context, samples, prepare_batch)
     return [replace(scored, log_ratio=log_ratio) for scored, log_ratio in zip(scored_samples, log_ratios, strict=True)]
 
 
-def _estimate_log_ratios(policy: Policy, samples: Sequence[Sample], noise: TrainingNoise, rows: slice) -> list[float]:
-    batch = read_tensors(samples[rows], images=False)
-    loss_B = policy.per_sample_loss(batch, noise.rows(rows))
+def estimate_log_ratios(policy: Policy, samples: Sequence[Sample], noise: TrainingNoise) -> list[float]:
+    """Return the reference's loss minus the policy's for each sample, on the same noise."""
+    loss_B = policy.per_sample_loss(samples, noise)
     with policy.reference():
-        reference_loss_B = policy.per_sample_loss(batch, noise.rows(rows))
+        reference_loss_B = policy.per_sample_loss(samples, noise)
     return (reference_loss_B - loss_B).tolist()
 
 

@@ -145,6 +145,11 @@ class Run:
         rewards = [weighted.reward for weighted in (*self.rewards, *self.held_out_rewards)]
         return [reward for reward in rewards if isinstance(reward, ReferenceReward)]
 
+    @property
+    def guidance_scale(self) -> float:
+        """The first guidance scale of evaluations, which decides which round is best."""
+        return next(iter(self.config.evaluation.guidance_scales), self.policy.guidance_scale)
+
     def create_context(self, stop: StopRequest) -> Context:
         """Return what the stages of this run share in a process."""
         return Context(
@@ -199,8 +204,6 @@ class Session:
         """Whether this process writes the checkpoints, the metrics, the report and the remote copy."""
         self.reward_weights = {weighted.reward.name: weighted.weight for weighted in run.rewards}
         """The weight of each training reward by its name."""
-        self.guidance_scales = run.config.evaluation.guidance_scales or [run.policy.guidance_scale]
-        """The guidance scales of evaluations. The first one decides which round is best."""
         self.resume_step: int | None = None
         """If the time limit has cut the current round short, the step from which `resume` completes it."""
         self.remote_copy = RemoteCopy(self.folder, run.config.remote_uri if self.is_main else None)
@@ -214,7 +217,7 @@ class Session:
         if run.micro_batch_size:
             training = config.training.model_copy(update={"micro_batch_size": run.micro_batch_size})
             config = config.model_copy(update={"training": training})
-        base_samples = _iter_base_samples(run, self.context, self.open_evaluation_store(), self.guidance_scales[0])
+        base_samples = _iter_base_samples(run, self.context, self.open_evaluation_store())
         return Learner(
             run.policy, run.algorithm, config, base_samples, accelerator=run.accelerator, batcher=run.batcher
         )
@@ -223,15 +226,9 @@ class Session:
         """Free the optimizer state and the copies of the trained weights."""
         vars(self).pop("learner", None)
 
-    def open_evaluation_store(self, guidance_scale: float | None = None) -> SampleStore:
-        """Open the store of the held-out samples.
-
-        Args:
-            guidance_scale: the scale that they are generated with. Defaults to the first of `guidance_scales`.
-        """
-        if guidance_scale is None:
-            guidance_scale = self.guidance_scales[0]
-        return self.context.open_evaluation_store(self.folder, guidance_scale)
+    def open_evaluation_store(self) -> SampleStore:
+        """Open the store of the held-out samples at the first guidance scale."""
+        return self.context.open_evaluation_store(self.folder, self.run.guidance_scale)
 
     # -- costs ----------------------------------------------------------------------------------------------------
 
@@ -264,11 +261,10 @@ class Session:
             self._lock.check()
 
 
-def _iter_base_samples(run: Run, context: Context, store: SampleStore, guidance_scale: float) -> Iterator[Sample]:
+def _iter_base_samples(run: Run, context: Context, store: SampleStore) -> Iterator[Sample]:
     """Yield the base model's held-out samples. The learner exists before they do, and reads them in a round."""
-    yield from load_base_samples(
-        context, run.policy, make_held_out_jobs(run.config, run.held_out), store, guidance_scale
-    )
+    jobs = make_held_out_jobs(run.config, run.held_out)
+    yield from load_base_samples(context, run.policy, jobs, store, run.guidance_scale)
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from raftdiff.functional.seeds import choose_round_prompts
 from raftdiff.storage.files import RESTORE_HINT
 from raftdiff.verdict.validity import check_finite
 
-from .generation import count_stored, generate_missing, make_round_jobs, sample_rollouts
+from .generation import generate_missing, list_stored_jobs, make_round_jobs, sample_rollouts
 from .run import Session
 
 
@@ -58,7 +58,7 @@ def sample_round(session: Session, phase: Phase, prompts: Sequence[Prompt]) -> l
         return []
     jobs = make_round_jobs(run.config, prompts, round)
     if phase.improve:
-        num_stored = count_stored(jobs, store, round, run.accelerator)
+        num_stored = len(list_stored_jobs(jobs, store, round, run.accelerator))
         if num_stored < len(jobs):
             raise DataError(
                 f"{store.paths.samples} has {num_stored} of the {len(jobs)} samples of round {round}: a shard is "

@@ -15,7 +15,7 @@ from raftdiff.runtime.distributed import broadcast
 
 from .early_stopping import Decision
 from .folder.checkpointing import save_checkpoint
-from .generation import find_stored_ids, make_round_jobs
+from .generation import list_stored_jobs, make_round_jobs
 from .run import Run, Session
 from .time_left import MARGIN, count_final_samples, count_interim_samples, estimate_sample_seconds, list_first_looks
 
@@ -89,7 +89,7 @@ def _count_prompts_in_time(
     """Count the first prompts whose missing samples fit. They include all stored samples, and some new ones."""
     run = session.run
     jobs = make_round_jobs(run.config, prompts, round)
-    stored_ids = find_stored_ids(jobs, session.store, round, run.accelerator)
+    stored_ids = {job.id for job in list_stored_jobs(jobs, session.store, round, run.accelerator)}
     available_s = MAX_SAMPLING_FRACTION * max(0.0, get_seconds_left(run, reports))
     settings = run.config.sampling
     relative_cost = settings.num_rollout_steps / settings.num_inference_steps

@@ -16,7 +16,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.policy import Policy
 from raftdiff.core.types import Sample
 from raftdiff.loop.context import Context
-from raftdiff.loop.generation import count_stored, run_jobs
+from raftdiff.loop.generation import list_stored_jobs, run_jobs
 from raftdiff.runtime.batches import group_indices
 from raftdiff.runtime.precision import DTYPES
 from raftdiff.storage.cache import Cache
@@ -39,7 +39,7 @@ def cache_base_images(
     accelerator = context.accelerator
     first_batch, *other_batches = group_indices([job.size for job in jobs], context.config.sampling.batch_size)
     is_worth_caching = context.config.model.modality == "image" and bool(other_batches)
-    if not is_worth_caching or count_stored(jobs, store, BASE_ROUND, accelerator, keeps_other_samples=True):
+    if not is_worth_caching or list_stored_jobs(jobs, store, BASE_ROUND, accelerator, keeps_other_samples=True):
         yield
         return
 

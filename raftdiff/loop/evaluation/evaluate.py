@@ -18,7 +18,7 @@ from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Evaluation, PairedEvaluation, Prompt, Sample
 from raftdiff.loop.arguments import RewardLike, as_prompts, as_rewards
 from raftdiff.loop.context import Context
-from raftdiff.loop.generation import count_stored, make_evaluation_jobs, run_jobs
+from raftdiff.loop.generation import list_stored_jobs, make_evaluation_jobs, run_jobs
 from raftdiff.loop.log_ratios import compute_text_log_ratios
 from raftdiff.loop.reward_values import compute_reward_values
 from raftdiff.reward_models.scoring import BatchedFeatures, mask_inapplicable
@@ -236,7 +236,7 @@ def load_base_samples(
     context: Context, policy: Policy, jobs: Sequence[Sample], store: SampleStore, guidance_scale: float
 ) -> list[Sample]:
     """List the base model's samples. Those that are corrupt or missing are generated again."""
-    is_complete = count_stored(jobs, store, 0, context.accelerator, keeps_other_samples=True) == len(jobs)
+    is_complete = len(list_stored_jobs(jobs, store, 0, context.accelerator, keeps_other_samples=True)) == len(jobs)
     if not is_complete:
         context.base_signatures.pop(store.paths.folder, None)
     with nullcontext() if is_complete else policy.reference():

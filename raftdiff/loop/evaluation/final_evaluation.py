@@ -171,10 +171,6 @@ class _Parts:
     def _seed(self) -> int:
         return self.run.config.seed + FRESH_SEED_OFFSET
 
-    @property
-    def _first_scale(self) -> float:
-        return next(iter(self.run.config.evaluation.guidance_scales), self.run.policy.guidance_scale)
-
     def _log(self, where: str) -> None:
         self.context.display.log(f"evaluating round {self.round} {where}")
 
@@ -190,7 +186,8 @@ class _Parts:
         )
 
     def _evaluate_full_size(self, num_seeds: int) -> PairedEvaluation | None:
-        config = self.run.config
+        run = self.run
+        config = run.config
         size = config.evaluation.full_size
         if size is None:
             return None
@@ -198,7 +195,9 @@ class _Parts:
         batch_size = int(config.sampling.batch_size / count_full_size_ratio(config))  # as many pixels as in training
         changes = {"sizes": [ImageSize(height=size.height, width=size.width)], "batch_size": max(1, batch_size)}
         resized = config.model_copy(update={"sampling": config.sampling.model_copy(update=changes)})
-        return self._evaluate(self.context, "full-size", num_seeds, config=resized, guidance_scales=[self._first_scale])
+        return self._evaluate(
+            self.context, "full-size", num_seeds, config=resized, guidance_scales=[run.guidance_scale]
+        )
 
     def _evaluate_other_prompts(self, num_seeds: int) -> PairedEvaluation | None:
         """Evaluate with the rewards that can score both models' samples. None if the base model has no valid one."""
@@ -208,11 +207,11 @@ class _Parts:
             return None
         self._log(f"on {len(run.other_prompts)} prompts of other kinds")
         jobs = make_evaluation_jobs(run.other_prompts, num_seeds, seed=self._seed, sizes=run.config.sampling.sizes)
-        store = context.open_evaluation_store(RunPaths(self.folder).final / "other-prompts", self._first_scale)
+        store = context.open_evaluation_store(RunPaths(self.folder).final / "other-prompts", run.guidance_scale)
 
         def generate(round: int) -> list[Sample]:
             context.display.stage(round, "evaluate", len(jobs))
-            return run_jobs(context, run.policy, jobs, store, round, guidance_scale=self._first_scale)
+            return run_jobs(context, run.policy, jobs, store, round, guidance_scale=run.guidance_scale)
 
         with context.cost_tracker.stage("evaluate"):
             with run.policy.reference():
@@ -228,7 +227,7 @@ class _Parts:
             prompts=run.other_prompts,
             rewards=[weighted for weighted in run.rewards if weighted.reward.name in usable],
             held_out_rewards=[weighted for weighted in run.held_out_rewards if weighted.reward.name in usable],
-            guidance_scales=[self._first_scale],
+            guidance_scales=[run.guidance_scale],
             # Samples with NaN count against the model, and do not end the run.
             config=run.config.model_copy(update={"max_failed": 1.0}),
         )

@@ -12,6 +12,7 @@ from raftdiff.core.types import Evaluation, Example, Interval
 from raftdiff.functional.preferences import pairwise_accuracy
 from raftdiff.functional.seeds import derive_sample_seed
 from raftdiff.loop.context import Context
+from raftdiff.loop.log_ratios import estimate_log_ratios
 from raftdiff.loop.run import Run
 from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.distributed import all_gather, rank_slice
@@ -77,13 +78,6 @@ def _compute_margin(policy: Policy, pair: Example, seed: int, batcher: AdaptiveB
 
     samples = [chosen] * num_draws + [rejected] * num_draws
     noise = noise.rows(list(range(num_draws)) * 2)
-
-    def compute_log_ratios(rows: slice) -> list[float]:
-        loss_B = policy.per_sample_loss(samples[rows], noise.rows(rows))
-        with policy.reference():
-            reference_loss_B = policy.per_sample_loss(samples[rows], noise.rows(rows))
-            return (reference_loss_B - loss_B).tolist()
-
-    log_ratios = batcher.run(len(samples), compute_log_ratios)
+    log_ratios = batcher.run(len(samples), lambda rows: estimate_log_ratios(policy, samples[rows], noise.rows(rows)))
     chosen_log_ratios, rejected_log_ratios = np.reshape(log_ratios, (2, num_draws))
     return float(chosen_log_ratios.mean() - rejected_log_ratios.mean())

@@ -24,7 +24,7 @@ from raftdiff.loop.budget import count_rounds_per_checkpoint
 from raftdiff.loop.context import Display
 from raftdiff.loop.early_stopping import compute_next_phase, decide
 from raftdiff.loop.evaluation.references import set_baselines
-from raftdiff.loop.generation import count_stored, make_round_jobs
+from raftdiff.loop.generation import list_stored_jobs, make_round_jobs
 from raftdiff.loop.run import Run, Session
 from raftdiff.loop.sampling import choose_prompts
 from raftdiff.loop.trial import probe_servers, run_trial_step
@@ -314,7 +314,7 @@ def _get_reason_to_repeat_round(session: Session, checkpoint: Checkpoint) -> str
     tied_ids = [report.tied_prompts for report in reports[1:]]
     prompts = choose_prompts(session, round, tied_ids) if run.algorithm.samples else []
     jobs = make_round_jobs(run.config, prompts, round)
-    if count_stored(jobs, session.store, round, run.accelerator) < len(jobs):
+    if len(list_stored_jobs(jobs, session.store, round, run.accelerator)) < len(jobs):
         return "some of its samples are corrupt or missing"
     return None
 

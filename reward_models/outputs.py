@@ -62,19 +62,19 @@ def get_input_images(sample: Sample, arguments: Sequence[str]) -> list[Image.Ima
     return [open_input_image(input_image) for input_image in input_images]
 
 
-def get_input_pixels(sample: Sample, argument: str = "image") -> torch.Tensor:
-    """Load one input image of the sample's prompt as a tensor.
+def get_input_pixels(sample: Sample) -> torch.Tensor:
+    """Load the input image `image` of the sample's prompt as a tensor.
 
     Returns:
         uint8 [3, height, width].
 
     Raises:
-        DataError: the prompt does not have exactly one image for this argument.
+        DataError: the prompt does not have exactly one.
     """
-    images = get_input_images(sample, [argument])
+    images = get_input_images(sample, ["image"])
     if len(images) > 1:
         raise DataError(
-            f"the prompt {sample.prompt.text[:40]!r} has several input images `{argument}`; this reward needs one"
+            f"the prompt {sample.prompt.text[:40]!r} has several input images `image`; this reward needs one"
         )
     return to_pixels(images[0])
 

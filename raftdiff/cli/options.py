@@ -36,14 +36,6 @@ def positive_int(text: str) -> int:
     return value
 
 
-def non_negative_int(text: str) -> int:
-    """Parse an integer of at least 0."""
-    value = _parse_int(text)
-    if value < 0:
-        raise ArgumentTypeError(f"must be 0 or more, not {text}")
-    return value
-
-
 def seed(text: str) -> int:
     """Parse a seed that is valid for both torch and NumPy."""
     value = _parse_int(text)

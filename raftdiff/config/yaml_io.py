@@ -33,20 +33,17 @@ _ALLOWED_TAGS = {_TAG_PREFIX + name for name in ("null", "bool", "int", "float",
 _SCIENTIFIC_NOTATION = re.compile(r"[-+]?\d+(\.\d*)?[eE][-+]?\d+$")
 
 
-def read_yaml(
-    path: Path | str, *, where: str | None = None, if_missing: str = "give the path of a YAML file"
-) -> object:
+def read_yaml(path: Path | str, *, if_missing: str = "give the path of a YAML file") -> object:
     """Read a YAML file.
 
     Args:
         path: the file. `~` is expanded.
-        where: the name of the file in error messages. By default, its path.
         if_missing: the remedy in the error message if the file does not exist.
 
     Raises:
         ConfigError: the file cannot be read, is too large, or is not valid YAML in UTF-8.
     """
-    where = where or str(path)
+    where = str(path)
     try:
         with open(os.path.expanduser(path), "rb") as file:
             content = file.read(MAX_FILE_BYTES + 1)

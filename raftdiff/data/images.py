@@ -117,12 +117,8 @@ def _is_complete(image: ImageFile.ImageFile) -> bool:
     return last == end
 
 
-def to_tensor(image: Image.Image, background: Color = WHITE) -> torch.Tensor:
-    """Convert an image to a tensor, through `to_rgb`.
-
-    Args:
-        image: an image of any mode.
-        background: the RGB color of transparent areas, 0 to 255.
+def to_tensor(image: Image.Image) -> torch.Tensor:
+    """Convert an image of any mode to a tensor, through `to_rgb`.
 
     Returns:
         uint8 [3, height, width].
@@ -130,7 +126,7 @@ def to_tensor(image: Image.Image, background: Color = WHITE) -> torch.Tensor:
     Raises:
         DataError: as in `to_rgb`.
     """
-    pixels = np.array(to_rgb(image, background))
+    pixels = np.array(to_rgb(image))
     return torch.from_numpy(pixels).permute(2, 0, 1).contiguous()
 
 

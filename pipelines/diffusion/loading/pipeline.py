@@ -95,7 +95,7 @@ def load_pipeline(model: ModelConfig, device: str = "cpu") -> DiffusionPipeline:
     if model.attention == "xformers":
         prepare_xformers(torch.device(device), DTYPES[resolve_dtype(model.dtype, device)])
     config_path = resolve_config_path(model)
-    _check_extra_weights(model, config_path)
+    _check_extra_weights(model)
     dtype = DTYPES[resolve_dtype(model.dtype, device)]
     options: Kwargs = {
         "revision": model.revision,
@@ -570,7 +570,7 @@ def check_model_path(path: str, setting: str) -> None:
 # -- LoRAs and textual inversions --------------------------------------------------------------------------------------
 
 
-def _check_extra_weights(model: ModelConfig, config_path: str) -> None:
+def _check_extra_weights(model: ModelConfig) -> None:
     """Check the replacement components, textual inversions and LoRAs before the base weights are loaded.
 
     Raises:

@@ -11,9 +11,7 @@ import torch
 from raftdiff.core.errors import DataError
 from raftdiff.core.reward import Reward, WeightedReward
 from raftdiff.core.types import Sample
-from raftdiff.functional.objectives import (
-    drop_nan,
-)
+from raftdiff.functional.objectives import drop_nan
 from raftdiff.reward_models.scoring import (
     ScoringFailure,
     check_failures,

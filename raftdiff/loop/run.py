@@ -23,10 +23,7 @@ from raftdiff.reporting.tracking import Tracker
 from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.checks import CheckLog
 from raftdiff.runtime.cost_tracker import CostTracker, TimeBudget
-from raftdiff.runtime.distributed import (
-    all_reduce_sum,
-    detect_lost_peers,
-)
+from raftdiff.runtime.distributed import all_reduce_sum, detect_lost_peers
 from raftdiff.runtime.interrupts import StopRequest, handle_stop_signals
 from raftdiff.storage.cache import Cache
 from raftdiff.storage.checkpoints import CheckpointManager

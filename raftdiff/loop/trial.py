@@ -23,10 +23,7 @@ from raftdiff.functional.seeds import choose_round_prompts
 from raftdiff.reward_models.scoring import compute_differentiable_reward, score_in_batches
 from raftdiff.runtime.batches import is_out_of_memory
 from raftdiff.runtime.checks import Check, report_check
-from raftdiff.runtime.distributed import (
-    any_process,
-    detect_lost_peers,
-)
+from raftdiff.runtime.distributed import any_process, detect_lost_peers
 from raftdiff.runtime.isolation import copy_with_state, fork_global_rngs
 from raftdiff.training.learner import Learner
 from raftdiff.verdict.validity import check_finite

@@ -25,12 +25,7 @@ from raftdiff.core.errors import TrainingError, WeightsError
 from raftdiff.core.policy import Policy
 from raftdiff.core.types import Batch, Example, Sample, TrainingNoise
 from raftdiff.runtime.batches import group_indices, halve_batch_size, is_out_of_memory
-from raftdiff.runtime.distributed import (
-    all_reduce_gradients,
-    all_reduce_mean,
-    all_reduce_metrics,
-    any_process,
-)
+from raftdiff.runtime.distributed import all_reduce_gradients, all_reduce_mean, all_reduce_metrics, any_process
 from raftdiff.runtime.memory import to_device
 from raftdiff.runtime.optimizer import build_optimizer, get_optimizer_tensors, load_optimizer_tensors
 from raftdiff.runtime.sharding import gather_to_cpu, should_shard, swap_parameters

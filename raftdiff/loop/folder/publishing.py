@@ -13,16 +13,7 @@ import numpy as np
 import torch
 
 from raftdiff.core.errors import ConfigError, EndpointError, ExportMismatchError, SamplingError, ScoringError, truncate
-from raftdiff.core.types import (
-    Evaluation,
-    Example,
-    Group,
-    Moments,
-    Phase,
-    RoundReport,
-    Sample,
-    ScoredSample,
-)
+from raftdiff.core.types import Evaluation, Example, Group, Moments, Phase, RoundReport, Sample, ScoredSample
 from raftdiff.functional.objectives import compute_evaluation_scores
 from raftdiff.functional.selection import find_tied_prompts
 from raftdiff.loop.budget import count_rounds_per_checkpoint, ends_block, get_stop_reason

@@ -8,12 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from raftdiff.config.loading import (
-    diff_configs,
-    dump_saved_config,
-    is_immutable,
-    load_saved_config,
-)
+from raftdiff.config.loading import diff_configs, dump_saved_config, is_immutable, load_saved_config
 from raftdiff.config.open_settings import fill_open_settings, list_default_options
 from raftdiff.config.paths import differs_only_in_paths, list_working_directories, make_paths_absolute
 from raftdiff.core.commands import format_command

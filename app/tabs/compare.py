@@ -52,7 +52,7 @@ UPDATE_URL_JS = """(link) => {
   if (link && document.body.dataset.tab === "compare") history.replaceState(null, "", link);
 }"""
 HINT = "Every model starts from the same noise, so all differences come from the model."
-STRENGTH_HINT = "Strength: move it to add an image. Several LoRAs mix."
+STRENGTH_HINT = "Move it to add an image at that strength. Several LoRAs mix."
 
 
 @dataclass(frozen=True)
@@ -186,7 +186,7 @@ class CompareTab:
             settings = draft = (draft or workspace.defaults).model_copy(update={"loras": tuple(newest[:3]), "mix": {}})
         updates = self._fill_form(models, draft or settings)
         if run:
-            return updates | {self.pending: _Board(settings), self.results: pages.render_placeholder("Generating")}
+            return updates | {self.pending: _Board(settings), self.results: pages.render_status("Generating…", "busy")}
         if latest and settings == latest.settings:
             updates.update(zip(self.axes, latest.axes, strict=False))
             return updates | {self.pending: latest, self.results: ""}

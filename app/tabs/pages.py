@@ -36,7 +36,7 @@ def render(template: str, **values: object) -> str:
 
 
 def render_status(text: str, kind: str = "") -> str:
-    """Render a status line. `kind` is `error`, `done` or empty."""
+    """Render a status line. `kind` is `error`, `done`, `busy` or empty."""
     return render("status", text=text, kind=kind)
 
 

@@ -481,7 +481,11 @@ def test_reward_leads_to_a_file_in_three_clicks(runs, open_empty_app, no_estimat
     assert list(TrainingQueue(tmp_path, ["cpu"]).list_runs()) == ["mine"]
     expect(page.locator("#rd-header")).to_contain_text("idle")
 
-    page.click("#rd-try")
+    page.set_viewport_size(NARROW)
+    with slow_generation():
+        page.click("#rd-try")
+        expect(page.locator("#rd-compare-status")).to_contain_text("Generating with")
+        expect(page.locator("#rd-compare-status")).to_be_in_viewport()
     page.wait_for_selector("#rd-compare-status .done")
     assert read_columns(page) == ["base", "mine"]
     set_number(page, "#rd-weight-0", "0.5")

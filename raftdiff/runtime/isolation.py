@@ -31,6 +31,18 @@ def fork_global_rngs(device: torch.device) -> Iterator[None]:
         np.random.set_state(numpy_state)
 
 
+@contextmanager
+def seed_torch_rngs(device: torch.device, seed: int) -> Iterator[None]:
+    """Context manager that seeds torch's global generators of the CPU and of one device, and restores them on exit."""
+    gpus = [] if device.type == "cpu" else [device]
+    with torch.random.fork_rng(devices=gpus, device_type=device.type):
+        torch.default_generator.manual_seed(seed)  # torch.manual_seed would seed every GPU
+        for gpu in gpus:
+            state = torch.Generator(gpu).manual_seed(seed).get_state()
+            torch.get_device_module(gpu.type).set_rng_state(state, gpu)
+        yield
+
+
 def copy_with_state(scorer: Scorer) -> Scorer:
     """Copy a reward with its counters, containers and generators, and with the rewards and callables that it wraps.
 

@@ -26,6 +26,7 @@ from raftdiff.core.policy import Policy
 from raftdiff.core.types import Batch, Example, Sample, TrainingNoise
 from raftdiff.runtime.batches import group_indices, halve_batch_size, is_out_of_memory
 from raftdiff.runtime.distributed import all_reduce_gradients, all_reduce_mean, all_reduce_metrics, any_process
+from raftdiff.runtime.isolation import seed_torch_rngs
 from raftdiff.runtime.memory import to_device
 from raftdiff.runtime.optimizer import build_optimizer, get_optimizer_tensors, load_optimizer_tensors
 from raftdiff.runtime.sharding import gather_to_cpu, should_shard, swap_parameters
@@ -211,11 +212,7 @@ class Trainer:
     def _seed_dropout(self, round: int, step: int) -> Iterator[None]:
         """Seed the global generators for one step, because dropout takes no generator of its own."""
         seed = make_generator(self.seed, round, step, f"dropout/{self.accelerator.process_index}").initial_seed()
-        gpus = [self.device.index] if self.device.type == "cuda" else []
-        with torch.random.fork_rng(devices=gpus):
-            torch.default_generator.manual_seed(seed)
-            for index in gpus:
-                torch.cuda.default_generators[index].manual_seed(seed)
+        with seed_torch_rngs(self.device, seed):
             yield
 
     def backpropagate(self, example: Example, reward: ImageRewardFn | None = None) -> None:

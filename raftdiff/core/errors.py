@@ -128,6 +128,9 @@ class SamplingError(RaftdiffError, ArithmeticError):
 class ScoringError(RaftdiffError, RuntimeError):
     """Too many samples could not be scored."""
 
+    in_all_processes = False
+    """Whether all processes of the run raise it at the same point, so that they can still work together."""
+
 
 class EndpointError(RaftdiffError, ConnectionError):
     """A server does not respond."""

@@ -8,7 +8,7 @@ from itertools import compress, count
 
 import torch
 
-from raftdiff.core.errors import DataError
+from raftdiff.core.errors import DataError, ScoringError
 from raftdiff.core.reward import Reward, WeightedReward
 from raftdiff.core.types import Sample
 from raftdiff.functional.objectives import drop_nan
@@ -148,7 +148,11 @@ class _Scorer:
                 f"read from {self._store.paths.folder}: check its disk, and that all processes see the same folder"
             )
         num_failed = self._count_failed(scores)
-        check_failures(self.reward, num_failed, len(self._scorable_ids), self._max_failed, self._first_error)
+        try:
+            check_failures(self.reward, num_failed, len(self._scorable_ids), self._max_failed, self._first_error)
+        except ScoringError as error:
+            error.in_all_processes = True
+            raise
 
     def _count_failed(self, scores: Mapping[str, float]) -> int:
         return sum(math.isnan(scores.get(sample_id, 0.0)) for sample_id in self._scorable_ids)

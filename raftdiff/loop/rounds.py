@@ -39,8 +39,8 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
         TrainingError: the trial step failed. See `run_trial_step` for its other errors.
         SamplingError: the model generates NaN. If earlier rounds were evaluated, the best of them is exported first.
         DeviceMemoryError: a single sample does not fit.
-        ScoringError: a reward fails too often. If the last evaluation raises this or the error above, a run in a single
-            process exports its best round first.
+        ScoringError: a reward fails too often. If the last evaluation raises this or the error above, the best round
+            is exported first, unless other processes may still be evaluating.
         Interrupted: SIGTERM or Ctrl-C; `resume` continues from there.
         StorageError: a file cannot be written.
         OutageError: the object store of `remote_uri` stayed unreachable.

@@ -22,7 +22,7 @@ from torch.distributed.tensor import DTensor
 
 from raftdiff.assembly.build import build
 from raftdiff.config.schema import AdapterConfig, TrainingConfig
-from raftdiff.core.errors import ConfigError, DataError
+from raftdiff.core.errors import ConfigError, DataError, ScoringError
 from raftdiff.core.types import Example, Prompt
 from raftdiff.loop.reward_values import compute_reward_values
 from raftdiff.loop.rounds import run_rounds
@@ -152,6 +152,25 @@ def test_failed_samples_are_counted_over_all_processes(tmp_path):
     run_distributed(lambda: run_rounds(make_three_weights_run(config, reward=fails_on_first)))
     report = read_metrics(config.folder / "metrics.jsonl")[1]
     assert (report.requested, report.scored, report.failed, report.skipped) == (8, 6, 2, 0)
+
+
+@pytest.mark.integration
+def test_outage_in_the_final_evaluation_still_exports_the_lora(tmp_path):
+    config = make_tiny_config(tmp_path, prompts={"source": list("abcdefgh")}, evaluation={"seeds_per_prompt": 2})
+
+    def work() -> None:
+        display = RecordingDisplay()
+
+        def judge(images, prompts):
+            if "fresh seeds" in display.text and Accelerator().process_index == 1:
+                raise ConnectionError
+            return redness(images, prompts)
+
+        with pytest.raises(ScoringError, match="is exported to"):
+            run_rounds(make_three_weights_run(config, reward=judge, display=display))
+
+    run_distributed(work)
+    assert config.paths.lora.exists()
 
 
 @pytest.fixture

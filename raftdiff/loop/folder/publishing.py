@@ -252,8 +252,9 @@ def export_if_evaluation_fails(session: Session, reports: Sequence[RoundReport])
     try:
         yield
     except (ConfigError, EndpointError, ScoringError) as error:
-        is_alone = session.run.accelerator.num_processes == 1  # other processes may still be evaluating
-        if not is_alone or not any(report.evaluations for report in reports[1:]):
+        is_alone = session.run.accelerator.num_processes == 1
+        is_shared = isinstance(error, ScoringError) and error.in_all_processes  # or others may still be evaluating
+        if not (is_alone or is_shared) or not any(report.evaluations for report in reports[1:]):
             raise
         result = finish_run(session, reports, failed_stage="evaluate")
         raise type(error)(

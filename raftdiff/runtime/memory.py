@@ -24,6 +24,7 @@ OffloadGroup = Literal["pipeline", "rewards", "held_out_rewards"]
 """Frozen models that are used together, and so are on the GPU at the same time."""
 
 M_ARENA_MAX = -8  # the parameter of glibc's `mallopt` for the maximum number of arenas
+MANAGER_ATTRIBUTE = "_raftdiff_offload_manager"  # of a model that a run has left offloaded
 
 
 def to_device(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
@@ -76,7 +77,7 @@ class OffloadManager:
     Args:
         device: the GPU.
         restore_pipeline: whether the components of the pipeline return to the GPU on exit, as a caller who owns the
-            pipeline expects. Reward models always return, because later runs in the process share them.
+            pipeline expects. Reward models stay offloaded until they are called, or passed to `stop_offloading`.
     """
 
     def __init__(self, device: torch.device, *, restore_pipeline: bool = True):
@@ -96,6 +97,7 @@ class OffloadManager:
             on_disk: whether their weights wait in memory-mapped files. See `map_tensors`.
         """
         for model in models:
+            stop_offloading(model)
             weights = list(model.parameters())
             is_on_device = all(weight.device == self._device for weight in weights)
             if weights and is_on_device and not has_quantized_weights(model):
@@ -127,14 +129,15 @@ class OffloadManager:
             frozen = self._frozen.pop(id(model), None)
             if frozen is not None:
                 self._onload(frozen)
-                for hook in frozen.hooks:
-                    hook.remove()
+                frozen.remove_hooks()
 
     def offload_before(self, trained: torch.nn.Module) -> None:
         """Offload the frozen models before each forward pass of a model, once the context is entered."""
         self._trained.append(trained)
 
     def __enter__(self) -> Self:
+        for frozen in self._frozen.values():
+            frozen.remove_hooks()  # after an earlier exit, they belong to another manager
         self.offload()
         self._hooks = [model.register_forward_pre_hook(self.offload) for model in self._trained]
         return self
@@ -143,7 +146,10 @@ class OffloadManager:
         for hook in self._hooks:
             hook.remove()
         for frozen in self._frozen.values():
-            if frozen.group == "pipeline" and not self._restore_pipeline:
+            if frozen.group != "pipeline":
+                self._leave_offloaded(frozen)
+        for frozen in self._frozen.values():
+            if frozen.group != "pipeline" or not self._restore_pipeline:
                 continue
             try:
                 self._onload(frozen)
@@ -151,8 +157,15 @@ class OffloadManager:
                 if not is_out_of_memory(error):
                     raise
                 continue  # its hooks stay, and move it when it is called
-            while frozen.hooks:
-                frozen.hooks.pop().remove()
+            frozen.remove_hooks()
+
+    def _leave_offloaded(self, frozen: _FrozenModel) -> None:
+        """Give a reward model a manager of its own. It outlives the run, and must not move or retain the pipeline."""
+        frozen.remove_hooks()
+        manager = OffloadManager(self._device)
+        manager._frozen[id(frozen.model)] = frozen
+        manager.offload()
+        vars(frozen.model)[MANAGER_ATTRIBUTE] = manager
 
     @torch.compiler.disable
     def offload(self, *_: Any) -> None:
@@ -165,6 +178,10 @@ class OffloadManager:
             self._offload(frozen)
 
     def _offload(self, frozen: _FrozenModel) -> None:
+        if not frozen.hooks:
+            # Every layer gets the hook: some models are never called as a whole, such as a VAE or a CLIP.
+            hook = partial(self._before_forward, frozen)
+            frozen.hooks = [layer.register_forward_pre_hook(hook, with_kwargs=True) for layer in frozen.model.modules()]
         if frozen.is_offloaded:
             return
         missing = {}
@@ -178,10 +195,6 @@ class OffloadManager:
         for name, weight in frozen.model.named_parameters():
             weight.data = frozen.host_weights[name]
         frozen.is_offloaded = True
-        if not frozen.hooks:
-            # Every layer gets the hook: some models are never called as a whole, such as a VAE or a CLIP.
-            hook = partial(self._before_forward, frozen)
-            frozen.hooks = [layer.register_forward_pre_hook(hook, with_kwargs=True) for layer in frozen.model.modules()]
 
     def _onload(self, frozen: _FrozenModel) -> None:
         frozen.model.to(self._device, non_blocking=True)
@@ -222,6 +235,16 @@ class _FrozenModel:
     is_offloaded: bool = False
     host_weights: dict[str, torch.Tensor] = field(default_factory=dict)
     hooks: list[RemovableHandle] = field(default_factory=list)
+
+    def remove_hooks(self) -> None:
+        while self.hooks:
+            self.hooks.pop().remove()
+
+
+def stop_offloading(model: torch.nn.Module) -> None:
+    """Move a reward model back to its GPU, if an earlier run has left it offloaded."""
+    if manager := vars(model).pop(MANAGER_ATTRIBUTE, None):
+        manager.remove([model])
 
 
 def list_modules(pipeline: Any) -> list[torch.nn.Module]:

@@ -15,6 +15,7 @@ from transformers import AutoConfig
 from raftdiff.config.schema import Dtype
 from raftdiff.core.registry import model_path
 from raftdiff.reward_models.pretrained import is_hub_id, load_pretrained, parse_dtype
+from raftdiff.runtime.memory import stop_offloading
 from raftdiff.storage.files import describe_file
 
 from .models import ClipEncoder, ImageEncoder, OpenClipEncoder, TransformersClipEncoder, VisionEncoder
@@ -86,6 +87,8 @@ def _load_shared(encoder_class: Callable[..., _EncoderT], *sources: str | None, 
     if loaded_files != files:
         _loaded[key] = (files, encoder_class(*sources, **options))
     _, encoder = _loaded[key]
+    for model in encoder.models:
+        stop_offloading(model)
     return encoder
 
 

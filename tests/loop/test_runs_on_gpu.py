@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -183,6 +184,19 @@ def test_models_are_aligned_on_their_own_device(device: torch.device, tmp_path: 
     model = make_tiny_language_model().transformer.to(device)
     assert_trained(align_text(model, tmp_path))
     assert list_devices(model) == {device}
+
+
+def test_rewards_stay_offloaded_after_a_run(tmp_path: Path):
+    reward = ClipReward("shapes", device=str(GPU))
+    pipeline = make_tiny_pipeline().to(GPU)
+    for seed in (11, 12):  # the second run takes the reward over
+        result = align_briefly(pipeline, tmp_path, reward=reward, seed=seed, model={"offload": "stages"})
+        assert list_devices(*reward.models) == {CPU}
+        assert list_devices(*list_modules(pipeline)) == {GPU}
+
+    samples = [replace(sample, image=255 - sample.image) for sample in SampleStore(result.folder).read_samples(1)]
+    assert reward.score(samples).isfinite().all()
+    assert list_devices(*reward.models, *list_modules(pipeline)) == {GPU}
 
 
 @needs_two_gpus

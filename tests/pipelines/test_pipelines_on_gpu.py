@@ -311,7 +311,7 @@ def align_and_watch(output: Path, offload: str, algorithm: str = "raft") -> tupl
     settings = {"rounds": 2, "prompts_per_round": 1, "held_out": ["a green star"], "training": {"precision": "fp32"}}
     settings["seed"] = 5  # of no other test: the reward does not compute for images that it has embedded before
     result = align_briefly(pipeline, output, reward=reward, algorithm=algorithm, model={"offload": offload}, **settings)
-    assert list_devices(*models.values()) == {GPU}
+    assert list_devices(pipeline.unet, pipeline.text_encoder, pipeline.vae) == {GPU}
     return result, neighbors
 
 

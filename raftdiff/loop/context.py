@@ -89,6 +89,8 @@ class Context:
     """The stop request, which stages check at their safe points."""
     cost_tracker: CostTracker = field(default_factory=lambda: CostTracker(dict))
     cache_base_images: BaseImageCache | None = None
+    on_read_held_out: Callable[[Sequence[Sample]], None] | None = None
+    """Gets the batches that an evaluation decodes at its first guidance scale. Each sample is in one process."""
     open_evaluation_store: Callable[[Path, float], SampleStore] = field(
         default_factory=lambda: cache(open_evaluation_store)  # a store verifies each file only once
     )

@@ -14,8 +14,10 @@ import torch
 from PIL import Image
 
 from raftdiff.assembly.build import build
+from raftdiff.core.references import NUM_BASELINE_SAMPLES
 from raftdiff.core.reward import Features, Reward, WeightedReward
 from raftdiff.core.types import Sample
+from raftdiff.loop.evaluation.interim import evaluate_base
 from raftdiff.loop.generation import make_round_jobs, run_jobs
 from raftdiff.loop.reward_values import compute_reward_values
 from raftdiff.loop.rounds import run_rounds
@@ -24,9 +26,17 @@ from raftdiff.reporting.images import view_sample
 from raftdiff.runtime.interrupts import StopRequest
 from raftdiff.storage import prefetch, sample_shards
 from raftdiff.storage.images import from_png, to_png
+from raftdiff.storage.reference_matches import MatchStore
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
 from raftdiff.verdict.diversity import compute_diversity, group_by_prompt
-from support.tiny_runs import RecordingDisplay, make_three_weights_run, make_tiny_config, make_tiny_pipeline
+from support.references import RED, TOY_REFERENCE_REWARDS, write_examples
+from support.tiny_runs import (
+    RecordingDisplay,
+    make_pipeline_run,
+    make_three_weights_run,
+    make_tiny_config,
+    make_tiny_pipeline,
+)
 
 SAMPLE_BYTES = 3 * 8 * 8 + 4 * 3 * 2 * 2  # the image and the latents of `ThreeWeights`
 
@@ -124,6 +134,19 @@ def test_run_decodes_each_image_once(tmp_path, decodings, features):
     groups = group_by_prompt(open_evaluation_store(config.folder, 1.0).read_samples(2)).values()
     expected = [compute_diversity(group, features) for group in groups for _ in group]
     assert list(result.reports[2].evaluations[0].per_sample["diversity"]) == expected
+
+
+@pytest.mark.integration
+def test_nearest_examples_need_no_decoding(tmp_path, decodings):
+    examples = write_examples(tmp_path / "images", 5, RED)
+    run = make_pipeline_run(make_tiny_config(tmp_path, references=examples, **TOY_REFERENCE_REWARDS))
+    session = Session(replace(run, cache=None), StopRequest())
+    evaluate_base(session)
+    assert len(decodings) == NUM_BASELINE_SAMPLES + 4
+
+    samples = session.open_evaluation_store().read_samples(0)
+    expected = zip(samples, run.reference_rewards[0].find_nearest(samples), strict=True)
+    assert MatchStore(session.folder).read_matches(0) == {sample.id: match for sample, match in expected}
 
 
 def test_rewards_share_one_decoding_in_the_background(tmp_path, decodings):

@@ -206,7 +206,13 @@ class _Evaluator:
         context.display.stage(round, "score held-out", len(samples) * (len(rewards) + has_log_ratios))
         features = next((weighted.reward.features for weighted in rewards if weighted.reward.features), None)
         collector = DistanceCollector(samples, features and BatchedFeatures(features, config.sampling.batch_size))
-        values = compute_reward_values(context, samples, rewards, store, round, on_read=collector.add)
+
+        def on_read(batch: Sequence[Sample]) -> None:
+            collector.add(batch)
+            if context.on_read_held_out and scale == self.scales[0]:
+                context.on_read_held_out(batch)
+
+        values = compute_reward_values(context, samples, rewards, store, round, on_read=on_read)
         signatures, diversity = collector.gather()
         if base is None:
             context.base_signatures[store.paths.folder] = signatures

@@ -68,8 +68,8 @@ def _add_evaluations(session: Session, report: RoundReport, base: RoundReport) -
 
 
 def _evaluate_round(session: Session, round: int, base: Sequence[Evaluation] = ()) -> tuple[Evaluation, ...]:
-    pair = evaluate_interim(session.run, session.context, session.folder, round, base)
-    record_nearest_examples(session, round)
+    with record_nearest_examples(session, round) as context:
+        pair = evaluate_interim(session.run, context, session.folder, round, base)
     return add_side_metrics(session.run, session.context, session.folder, round, pair.aligned)
 
 

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 from raftdiff.core.commands import format_command
 from raftdiff.core.errors import DataError
-from raftdiff.core.references import NUM_BASELINE_SAMPLES, ReferenceReward
+from raftdiff.core.references import NUM_BASELINE_SAMPLES, ReferenceMatch, ReferenceReward
 from raftdiff.core.reward import Reward, split_frames
 from raftdiff.core.types import Sample
 from raftdiff.data.references import open_reference
 from raftdiff.loop.context import Context
 from raftdiff.loop.generation import make_baseline_jobs, run_jobs
 from raftdiff.loop.run import Run, Session
-from raftdiff.reward_models.scoring import make_batcher
+from raftdiff.reward_models.scoring import filter_valid, make_batcher
+from raftdiff.runtime.distributed import all_gather
 from raftdiff.storage.reference_matches import MatchStore
 from raftdiff.storage.sample_shards import read_tensors
 from raftdiff.storage.samples import open_baseline_store
@@ -61,20 +64,28 @@ def restore_baseline(reward: Reward, run_folder: Path) -> None:
     reward.set_baseline(_read_valid_images(samples))
 
 
-def record_nearest_examples(session: Session, round: int) -> None:
-    """Store the nearest example of each held-out sample in the main process, if a reward has examples."""
-    if not session.is_main or not session.run.reference_rewards:
-        return
-    samples = session.open_evaluation_store().list_samples(round)
-    reward = session.run.reference_rewards[0]
-    batch_size = session.config.sampling.batch_size
-    batcher = make_batcher(reward, batch_size)
-    matches = {}
-    for start in range(0, len(samples), batch_size):
-        batch = _read_valid_images(samples[start : start + batch_size])
-        for sample, match in zip(batch, batcher.map(reward.find_nearest, batch), strict=True):
-            matches[sample.id] = match
+@contextmanager
+def record_nearest_examples(session: Session, round: int) -> Iterator[Context]:
+    """Context manager that stores the nearest example of each held-out sample, if a reward has examples.
 
+    All processes must enter it, and evaluate the round with the context that it yields.
+    """
+    if not session.run.reference_rewards:
+        yield session.context
+        return
+    reward = session.run.reference_rewards[0]
+    batcher = make_batcher(reward, session.config.sampling.batch_size)
+    local_matches: dict[str, ReferenceMatch] = {}
+
+    def find_nearest(batch: Sequence[Sample]) -> None:
+        frames = [split_frames(sample, "middle")[0] for sample in filter_valid(batch)]
+        for frame, match in zip(frames, batcher.map(reward.find_nearest, frames), strict=True):
+            local_matches[frame.id] = match
+
+    yield replace(session.context, on_read_held_out=find_nearest)
+    matches = dict(sorted(all_gather(local_matches).items()))
+    if not session.is_main:
+        return
     store = MatchStore(session.folder)
     if not round:
         for example in reward.references.liked:

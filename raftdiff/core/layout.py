@@ -64,6 +64,11 @@ class RunPaths:
         return self.folder / "working_directory.txt"
 
     @property
+    def user_objects(self) -> Path:
+        """A note that exists if the model or a reward was a Python object, which no command can load."""
+        return self.folder / "user_objects"
+
+    @property
     def upload_record(self) -> Path:
         """The URI of the remote copy, and the state of each file when it was uploaded."""
         return self.folder / "copied.json"
@@ -201,7 +206,7 @@ class RunPaths:
     def files(self) -> list[Path]:
         """The files."""
         settings = [self.config, self.given_config]
-        records = [self.fingerprints, self.working_directory, self.upload_record]
+        records = [self.fingerprints, self.working_directory, self.user_objects, self.upload_record]
         return [*settings, self.metrics, self.report, self.comfyui_lora, *records]
 
     @property

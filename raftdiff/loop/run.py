@@ -13,6 +13,7 @@ from typing import Protocol
 from accelerate import Accelerator
 
 from raftdiff.config.recipes import fill_rounds
+from raftdiff.config.run_commands import format_resume
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.policy import Policy, Sampler
@@ -173,9 +174,7 @@ class Run:
     @property
     def resume_hint(self) -> str:
         """The command or the Python call that resumes the run."""
-        if self.has_user_objects:
-            return f"`align(..., name={self.config.name!r}, resume=True)`"
-        return f"`{self.config.format_command('resume', self.config.folder)}`"
+        return f"`{format_resume(self.config, has_user_objects=self.has_user_objects)}`"
 
 
 class Session:

@@ -13,7 +13,7 @@ from threading import Lock
 
 from filelock import FileLock, Timeout, lock_descriptor, unlock_descriptor
 
-from raftdiff.core.commands import format_command
+from raftdiff.config.run_commands import format_resume
 from raftdiff.core.errors import DISK_FULL_ERRNOS, RunLockedError, StorageError
 from raftdiff.core.layout import RunPaths
 
@@ -88,8 +88,7 @@ class RunLock:
         if not is_same_file:
             raise RunLockedError(
                 f"{self.path} was removed or replaced during this run, so another process may write there. This run "
-                "stops; make sure that no other is active, then run "
-                f"`{format_command('raftdiff', 'resume', self.path.parent)}`"
+                f"stops; make sure that no other is active, then run `{format_resume(self.path.parent)}`"
             )
 
     def _write_owner(self, descriptor: int) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 
 import pydantic
 
-from raftdiff.core.commands import format_command
+from raftdiff.config.run_commands import format_resume
 from raftdiff.core.errors import DataError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import FinalPart, PairedEvaluation, RoundReport, StageCost
@@ -87,8 +87,7 @@ def _add_final_evaluations(reports: list[RoundReport], metrics_path: Path) -> li
             continue
         results = _read_final_results(path)
         if results is None:
-            command = format_command("raftdiff", "resume", metrics_path.parent)
-            raise DataError(f"{path} is corrupt; `{command}` writes it again")
+            raise DataError(f"{path} is corrupt; `{format_resume(metrics_path.parent)}` writes it again")
         reports[report.round] = replace(report, final=results.final, costs=results.costs)
     return reports
 
@@ -186,7 +185,7 @@ def _read_complete_lines(path: Path) -> bytes:
 
 
 def _restore_hint(path: Path) -> str:
-    return f"`{format_command('raftdiff', 'resume', path.parent)}` restores it from the newest checkpoint"
+    return f"`{format_resume(path.parent)}` restores it from the newest checkpoint"
 
 
 @cache

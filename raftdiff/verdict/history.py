@@ -12,6 +12,7 @@ import numpy as np
 import torch
 
 from raftdiff.config.recipes import DEFAULTS
+from raftdiff.config.run_commands import format_resume
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import Evaluation, Interval, PairedEvaluation, RoundReport
@@ -177,8 +178,7 @@ class History:
             if len(after.per_sample[name]) != len(before.per_sample[name]):
                 raise DataError(
                     f"metrics.jsonl is corrupt: rounds {reference} and {round} have different numbers of scores; "
-                    f"`{self.config.format_command('resume', self.config.folder)}` restores it from the newest "
-                    "checkpoint"
+                    f"`{format_resume(self.config)}` restores it from the newest checkpoint"
                 )
             key = (name, round, reference, level)
             if key not in self._gains:

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
+from raftdiff.config.run_commands import format_evaluate, format_resume
 from raftdiff.config.schema import PREFERENCE_REWARD, RunConfig
 from raftdiff.core.types import BlindTest, FinalPart, PairedEvaluation, RoundReport
 from raftdiff.functional.intervals import MIN_COUNT
@@ -155,7 +156,7 @@ def judge_model(
     """Judge the model of a round at every scale and size, and on all prompts, that it was evaluated on.
 
     Args:
-        history: the interim evaluations of its run.
+        history: the interim evaluations of its run. Without `reports`, the advice assumes no run.
         final: its evaluations. The part `held-out` is required.
         blind_test: a person's votes. If they are on this round and have an outcome, they decide.
     """
@@ -194,7 +195,8 @@ def judge_model(
     if shortcuts := _list_shortcuts(config, final):
         sentences.append(f"It was evaluated only with {' and '.join(shortcuts)}.")
     message = " ".join(sentences)
-    return Verdict(kind=decisive.kind, round=round, summary=f"{summary}.", message=message, advice=decisive.advice)
+    advice = decisive.advice if history.reports else _advise_without_run(decisive)
+    return Verdict(kind=decisive.kind, round=round, summary=f"{summary}.", message=message, advice=advice)
 
 
 def _summarize(
@@ -257,8 +259,7 @@ def _classify_gain(evidence: History, round: int, history: History) -> Finding:
         advice = _advise_smaller_steps(history, round)
         return Finding("unimproved", f"{reason}, and {loss.reason}", advice, WORSE_OVERALL)
     if unscored := describe_unscored(evidence.evaluations[round], evidence.base):
-        command = evidence.config.format_command("evaluate", evidence.config.folder)
-        advice = f"Check why the reward fails, and then run `{command}`."
+        advice = f"Check why the reward fails, and then run `{format_evaluate(evidence.config)}`."
         return Finding("inconclusive", f"{reason}, but {unscored}", advice, TOO_FEW_SCORES)
 
     if gain.count >= MIN_COUNT and evidence.rules_out_gain(round):
@@ -394,6 +395,17 @@ def advise_on_trade(config: RunConfig, fault: Fault) -> str:
     return f"To accept the loss in {join_names(fault.sacrificed)}, start a new run with {setting}."
 
 
+def _advise_without_run(finding: Finding) -> str:
+    """Advise the caller of `evaluate`, who has no run folder and no report, and may have trained in any way."""
+    if finding.kind == "healthy":
+        return ""
+    if finding.kind == "inconclusive":
+        return "Compare the samples of both models yourself, or evaluate with more `prompts` and `seeds_per_prompt`."
+    if finding.kind in ("unchanged", "unimproved") and finding.recommendation != WORSE_OVERALL:
+        return "Check that the rewards rank samples as you would. If they do, train for longer."
+    return "Train again with smaller steps."
+
+
 def _advise_on_fault(evidence: History, round: int, fault: Fault, history: History) -> str:
     if _has_gained_by_length(evidence, round):
         return _advise_on_truncation(history)
@@ -441,7 +453,7 @@ def _advise_larger_evaluation(evidence: History, count: int) -> str:
 def _advise_on_open_gain(evidence: History, history: History) -> str:
     if evidence.objective == HELD_OUT_PAIRS:
         return "Compare the samples in the report, or use more pairs for training and evaluation."
-    command = history.config.format_command("evaluate", history.config.folder, "--seeds", 4 * evidence.seeds_per_prompt)
+    command = format_evaluate(history.config, seeds=4 * evidence.seeds_per_prompt)
     remedy = _suggest_remedy(history, may_gain=True)
     return f"Compare the samples in the report, or measure the gain more precisely with `{command}`. {remedy}"
 
@@ -470,10 +482,11 @@ def _suggest_remedy(history: History, *, may_gain: bool) -> str:
     elif history.base.is_offline or history.objective != "reward":
         remedy = "Check that the data is consistent, and use more of it for training and evaluation."
     elif may_gain:
-        command = config.format_command("resume", config.folder, "--rounds", max(config.rounds, 2 * last_round))
+        command = format_resume(config, rounds=max(config.rounds, 2 * last_round))
         remedy = f"Continue it with `{command}`"
         if config.budget:
-            remedy += f", after setting {format_settings({'budget': 2 * config.budget})} in its config.yaml"
+            where = "that call" if config.paths.user_objects.exists() else "its config.yaml"
+            remedy += f", after setting {format_settings({'budget': 2 * config.budget})} in {where}"
         remedy = f"A hard task can take thousands of samples. {remedy}."
     else:
         setting = format_settings({"sampling.samples_per_prompt": 2 * config.sampling.samples_per_prompt})

@@ -11,6 +11,7 @@ from typing import Any
 
 from raftdiff.assembly.build import load_model
 from raftdiff.config.overrides import is_single_file_name
+from raftdiff.config.run_commands import format_resume
 from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RunConfig
 from raftdiff.core.commands import format_command
 from raftdiff.core.errors import ConfigError, ResumeError, WeightsError
@@ -78,7 +79,7 @@ class SavedRun:
 
     @property
     def _resume_command(self) -> str:
-        return self.config.format_command("resume", self.config.folder)
+        return format_resume(self.config)
 
     def load_model(self, model: ModelConfig, device: str = "cpu") -> Any:
         """Return the caller's pipeline, or else load the model. See `load_model`."""

@@ -139,6 +139,18 @@ def test_advice_to_continue_gets_past_what_ended_the_run(tmp_path, limit):
 
 
 @pytest.mark.integration
+def test_advice_names_python_calls_while_the_run_needs_user_objects(tmp_path):
+    config = make_tiny_config(tmp_path, rounds=1)
+    run_rounds(replace(make_three_weights_run(config), has_user_objects=True))
+    assert re.findall(r"`(.+?)`", advise(config, simulate("too early"))) == [
+        f"raftdiff.evaluate_lora({str(config.folder)!r}, seeds_per_prompt=4, pipeline=..., rewards=...)",
+        "align(..., name='run', rounds=2, resume=True)",
+    ]
+    run_rounds(make_three_weights_run(config), resume=True)
+    assert f"`raftdiff resume {config.folder} --rounds 2`" in advise(config, simulate("too early"))
+
+
+@pytest.mark.integration
 def test_advised_samples_widen_the_lead_of_the_best(tmp_path):
     config = make_tiny_config(tmp_path, rounds=1, combine="sum", prompts={"source": list(map(str, range(24)))})
     leads = []

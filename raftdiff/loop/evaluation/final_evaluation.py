@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from raftdiff.config.run_commands import format_evaluate
 from raftdiff.config.schema import ImageSize
 from raftdiff.core.errors import ScoringError, truncate
 from raftdiff.core.layout import RunPaths
@@ -123,9 +124,8 @@ def _take_remaining_looks(
     for part, pair in latest.items():
         while next_seeds := choose_next_look(run.config, part, pair, latest["held-out"]):
             if not has_time_for(part, next_seeds):
-                command = run.config.format_command("evaluate", run.config.folder)
-                hint = "raftdiff.evaluate_lora" if run.has_user_objects else command
-                run.display.log(f"the result is not clear, but the time is up; measure it with `{hint}`")
+                command = format_evaluate(run.config)
+                run.display.log(f"the result is not clear, but the time is up; measure it with `{command}`")
                 return
             run.display.log(f"the result is not clear yet, so each prompt gets {next_seeds} seeds")
             before_look(latest, part, next_seeds)

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from raftdiff.core.commands import format_command
+from raftdiff.config.run_commands import format_resume
 from raftdiff.core.errors import DataError
 from raftdiff.core.references import NUM_BASELINE_SAMPLES, ReferenceMatch, ReferenceReward
 from raftdiff.core.reward import Reward, split_frames
@@ -59,7 +59,7 @@ def restore_baseline(reward: Reward, run_folder: Path) -> None:
     if len(samples) < NUM_BASELINE_SAMPLES:
         raise DataError(
             f"reward {reward.name!r} needs the samples in {store.paths.samples}, and some are missing or corrupt: "
-            f"`{format_command('raftdiff', 'resume', run_folder)}` generates them again"
+            f"`{format_resume(run_folder)}` generates them again"
         )
     reward.set_baseline(_read_valid_images(samples))
 

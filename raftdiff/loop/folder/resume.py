@@ -11,7 +11,7 @@ from pathlib import Path
 from raftdiff.config.loading import diff_configs, dump_saved_config, is_immutable, load_saved_config
 from raftdiff.config.open_settings import fill_open_settings, list_default_options
 from raftdiff.config.paths import differs_only_in_paths, list_working_directories, make_paths_absolute
-from raftdiff.core.commands import format_command
+from raftdiff.config.run_commands import format_resume
 from raftdiff.core.errors import ChangedRunError, OutageError, PeerError, ResumeError, StorageError, mask_passwords
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import StageCost
@@ -55,9 +55,8 @@ def check_unused(folder: Path) -> None:
         ResumeError: it already contains one.
     """
     if RunPaths(folder).has_run:
-        command = format_command("raftdiff", "resume", folder)
         raise ResumeError(
-            f"{folder} already contains a run: continue it with `{command}`, or choose another --name "
+            f"{folder} already contains a run: continue it with `{format_resume(folder)}`, or choose another --name "
             "(in Python, pass resume=True or overwrite=True to `align`)"
         )
 
@@ -123,10 +122,10 @@ def _check_folder(session: Session, *, resume: bool) -> None:
     check_shared_folder(session.run.accelerator, folder.parent)  # a `Run` need not come from `build`
     check_writable(files=paths.files, folders=paths.folders)
     if not resume:
-        session.remote_copy.check_new()
+        session.remote_copy.check_new(_format_remote_resume(session.run))
         check_unused(folder)
     else:
-        session.remote_copy.check_not_ahead()
+        session.remote_copy.check_not_ahead(_format_remote_resume(session.run))
         if session.is_main:
             with wrap_os_errors(folder):
                 restore_replaced_folders(folder)
@@ -156,6 +155,10 @@ def _save_inputs(run: Run, fingerprints: dict[str, str], *, started: bool) -> No
         write_file(paths.working_directory, os.fsencode(Path.cwd()))
         remove(paths.initial_lora)  # of a start that was killed
     keep_initial_lora(run.config)
+    if run.has_user_objects:
+        write_file(paths.user_objects, b"This run needs the Python objects that it was started with.\n")
+    else:
+        remove(paths.user_objects)
     if run.scheduler_config:
         write_file(paths.scheduler / "scheduler_config.json", run.scheduler_config.encode())
     if run.vote_model and run.vote_model != paths.reward:
@@ -225,10 +228,18 @@ def _format_resume_advice(run: Run) -> str:
     advice = f"continue with {run.resume_hint}"
     if run.accelerator.num_processes > 1:
         advice += " under the same launcher"
-    if config.remote_uri and not run.has_user_objects:
-        url = RemoteCopy(config.folder, config.remote_uri).remote_uri
-        advice += f", or on new machines with `{config.format_command('resume', url)}`"
+    if config.remote_uri:
+        advice += f", or on new machines with {_format_remote_resume(run)}"
     return advice
+
+
+def _format_remote_resume(run: Run) -> str:
+    """Return how to resume a run from its remote copy."""
+    config = run.config
+    uri = RemoteCopy(config.folder, config.remote_uri).remote_uri
+    if run.has_user_objects:
+        return f"{run.resume_hint} after downloading {uri} to {config.folder}"
+    return f"`{config.format_command('resume', uri)}`"
 
 
 # -- choosing the checkpoint ------------------------------------------------------------------------------------------

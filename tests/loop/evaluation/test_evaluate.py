@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 import raftdiff
@@ -54,3 +56,13 @@ def test_more_seeds_reuse_the_samples_in_the_folder(tmp_path):
 def test_arguments_that_would_give_a_wrong_result_are_rejected(arguments, hint):
     with pytest.raises(raftdiff.ConfigError, match=hint):
         raftdiff.evaluate(make_policy(0.5), **{"rewards": [redness], "prompts": PROMPTS} | arguments)
+
+
+@pytest.mark.parametrize(
+    ("red", "num_prompts", "advice"),
+    [(0.0, 12, "train for longer"), (-0.5, 12, "smaller steps"), (0.5, 3, "more `prompts`")],
+)
+def test_advice_assumes_no_run(red, num_prompts, advice):
+    verdict = raftdiff.evaluate(make_policy(red), [redness], PROMPTS[:num_prompts], seeds_per_prompt=2).verdict
+    assert advice in verdict.advice
+    assert not re.search(r"\b(run|report|raftdiff)\b", verdict.advice)

@@ -470,8 +470,8 @@ def take_blind_test(tmp_path, votes, num_prompts: int, num_losses: int) -> Arena
         (1, 3, "you prefer the LoRA"),
         (2, 1, "vote on at least 6"),
         (10, 1, "you prefer the LoRA"),
-        (36, 3, "you prefer the LoRA"),  # 7 are held out
-        (36, 10, "even 200 more votes"),
+        (44, 3, "you prefer the LoRA"),  # 7 are held out
+        (44, 10, "even 200 more votes"),
     ],
 )
 def test_blind_votes_use_enough_prompts_or_ask_for_more(tmp_path, votes, num_prompts, num_losses, conclusion):
@@ -484,7 +484,7 @@ def test_blind_votes_use_enough_prompts_or_ask_for_more(tmp_path, votes, num_pro
 
 @pytest.mark.integration
 def test_nearly_decided_blind_test_continues_and_counts_the_missing_votes(tmp_path, votes):
-    arena = take_blind_test(tmp_path, votes, num_prompts=36, num_losses=4)
+    arena = take_blind_test(tmp_path, votes, num_prompts=44, num_losses=4)
     assert "about 5 more votes" in describe_blind_test(arena)
     pairs = [arena.generate_pair() for _ in range(8)]
     assert all(pair.left.model != pair.right.model for pair in pairs)

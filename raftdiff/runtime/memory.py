@@ -24,7 +24,7 @@ OffloadGroup = Literal["pipeline", "rewards", "held_out_rewards"]
 """Frozen models that are used together, and so are on the GPU at the same time."""
 
 M_ARENA_MAX = -8  # the parameter of glibc's `mallopt` for the maximum number of arenas
-MANAGER_ATTRIBUTE = "_raftdiff_offload_manager"  # of a model that a run has left offloaded
+MANAGER_ATTRIBUTE = "raftdiff_offload_manager"  # of a model that a run has left offloaded
 
 
 def to_device(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:

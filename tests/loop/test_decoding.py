@@ -129,7 +129,7 @@ def test_run_decodes_each_image_once(tmp_path, decodings, features):
     assert "drift" in result.reports[2].training
     for round in (1, 2):
         counts = {name: count for (index, name), count in counts_by_stage.items() if index == round and count}
-        assert counts == {"score": 8, "evaluate": 8}
+        assert counts == {"score": 8, "score held-out": 8}
 
     groups = group_by_prompt(open_evaluation_store(config.folder, 1.0).read_samples(2)).values()
     expected = [compute_diversity(group, features) for group in groups for _ in group]

@@ -9,6 +9,7 @@ import pytest
 
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import RoundReport
+from raftdiff.loop.context import LoggingDisplay
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.result import Result
 from raftdiff.storage.samples import SampleStore
@@ -56,11 +57,8 @@ def test_replay_and_resume_keep_required_samples(tmp_path):
     class Killed(Exception):
         pass
 
-    class Display:
+    class Display(LoggingDisplay):
         """Ends the run after a round."""
-
-        def __getattr__(self, name):
-            return lambda *arguments: None
 
         def on_round_end(self, report: RoundReport) -> None:
             if report.round == 4:

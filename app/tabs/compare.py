@@ -38,6 +38,7 @@ from .widgets import (
     EventOptions,
     Form,
     Updates,
+    Value,
     create_action,
     create_html,
     finish_action,
@@ -96,7 +97,7 @@ class CompareTab:
         self.requests = SessionRequests(page)
         fields = [self.prompts, self.seeds, self.loras, *self.weights]
         fields += [self.steps, self.guidance, self.width, self.height, self.best_of, self.rank_by]
-        form = {*fields, self.lora_names, self.shown_model}
+        form: set[Value] = {*fields, self.lora_names, self.shown_model}
         outputs = [self.status, self.results, self.link, self.download]
         options = progress_options(self.status)
 

@@ -12,6 +12,7 @@ from PIL import Image
 from safetensors.torch import load_file, save_file
 
 import raftdiff
+from benchmarks.subject import RingReward, draw_rings
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.assembly.triggers import AmbiguousTriggerError, resolve_triggers
 from raftdiff.config.comparison import CompareConfig
@@ -24,7 +25,7 @@ from raftdiff.data.prompts import load_prompts
 from raftdiff.pipelines.lora.files import find_lora_file, read_header
 from raftdiff.planning.planner import plan_run
 from raftdiff.storage.sample_shards import read_examples
-from raftdiff.storage.samples import SampleStore
+from raftdiff.storage.samples import SampleStore, open_evaluation_store
 from raftdiff.verdict.diversity import compute_signature, signature_distance
 from raftdiff.verdict.evaluation import CHANGE_WITHOUT_TRIGGER
 from support.cli import run_cli, run_cli_failing
@@ -383,3 +384,18 @@ def test_continued_kohya_lora_keeps_its_trigger_and_tags(subject, tmp_path, trig
     kohya = raftdiff.export_lora(result.folder, format="kohya", output=tmp_path / "continued.safetensors")
     for path in (result.lora_path, kohya):
         assert json.loads(read_header(find_lora_file(path))["ss_tag_frequency"]) == tags
+
+
+@pytest.mark.slow
+def test_toy_preset_draws_the_subject_of_photos_without_captions(tmp_path):
+    photos = tmp_path / "photos"
+    photos.mkdir()
+    draw_rings(photos)
+    for file in (*photos.glob("*.txt"), *sorted(photos.glob("*.png"))[12:]):
+        file.unlink()
+    run_cli("train", "--preset=shapes-like", "--references", photos, "--references.trigger=ring", "--output", tmp_path)
+    store = open_evaluation_store(tmp_path / "shapes-like", 5.0)
+    before, after = (RingReward().score(list(store.read_samples(round))) for round in (0, 4))
+    # A disk scores up to 0.75.
+    assert (before > 0.77).float().mean() < 0.1
+    assert (after > 0.77).float().mean() > 0.4

@@ -707,6 +707,8 @@ def test_tabs_are_accessible_to_screen_readers(app, visit):
     for name, wait in TABS.items():
         open_tab(page, name)
         expect(page.locator(wait).first).to_be_visible()
+        page.wait_for_function("document.querySelector('.rd .pending') === null")  # Gradio dims what it updates
+        page.wait_for_timeout(500)  # and fades it back in
         found = Axe().run(page, options={"runOnly": ["wcag2a", "wcag2aa"]}).response["violations"]
         assert not {rule["id"]: [node["html"] for node in rule["nodes"]] for rule in found}, name
 

@@ -120,11 +120,12 @@ class Run:
     @cached_property
     def overlap_warning(self) -> str | None:
         """A warning if the run also trains on evaluation prompts, as prompts or as captions of its data."""
+        if not self.policy.is_conditional:  # only the rewards read its single prompt
+            return None
         trained_ids = {example.sample.prompt.id for example in self.data}
         if self.algorithm.trains_on != "data":
             trained_ids.update(prompt.id for prompt in self.prompts)
-        # An unconditional model has one empty prompt, and no others to be evaluated on.
-        seen = [prompt for prompt in self.held_out if prompt.id in trained_ids and (prompt.text or prompt.input_images)]
+        seen = [prompt for prompt in self.held_out if prompt.id in trained_ids]
         if not seen:
             return None
         return (

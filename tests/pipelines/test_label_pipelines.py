@@ -156,6 +156,15 @@ def test_unconditional_report_uses_seeds_in_place_of_prompts(tmp_path):
     assert "before-after.webp" in model_card and "The prompts" not in model_card
 
 
+@pytest.mark.parametrize(
+    ("model", "prompts", "warns"), [("ddpm", [], False), ("ddpm", ["a car"], False), ("dit", ["1"], True)]
+)
+def test_only_a_conditional_model_is_told_to_hold_out_prompts(model, prompts, warns, tmp_path):
+    config = make_tiny_config(tmp_path, prompts={"source": prompts})
+    run = make_pipeline_run(config, pipeline=MODELS[model][0]())
+    assert (run.overlap_warning is not None) == warns
+
+
 @pytest.mark.integration
 def test_app_compares_without_prompt(tmp_path):
     result = run_of("ddpm", tmp_path)

@@ -179,7 +179,8 @@ def test_run_without_fingerprints_is_checked_by_its_samples(write_run_config, tm
     prompts_file = tmp_path / "prompts.txt"
     prompts_file.write_text("".join(f"circle {index}\n" for index in range(40)))
     prompts = {"source": str(prompts_file), "per_round": 2}
-    path = write_run_config(prompts=prompts, evaluation={"hold_out": False}, sampling={"batch_size": 40})
+    evaluation = {"hold_out": False, "num_interim_prompts": None}  # so that every prompt has a stored sample
+    path = write_run_config(prompts=prompts, evaluation=evaluation, sampling={"batch_size": 40})
     folder = load_config(path).folder
     assert run_cli("train", path).code == 0
     (folder / "fingerprints.json").unlink()

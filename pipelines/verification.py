@@ -167,7 +167,8 @@ class Verifier:
             return self.policy.per_sample_loss([sample], noise)
 
         try:
-            with self.adapter.without_dropout():
+            # Merging would also reach layers whose weights the model reads directly, as Hunyuan-DiT's pooler does.
+            with self.adapter.without_dropout(), self.adapter.without_merging():
                 loss_B = self.policy.per_sample_loss([sample], noise)
                 if loss_B.requires_grad:
                     self.policy.backward(LOSS_SCALE * loss_B.sum())

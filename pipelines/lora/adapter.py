@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 
 import torch
@@ -64,6 +64,16 @@ class Adapter(ABC):
     def merge_for_sampling(self) -> AbstractContextManager[None]:
         """Return a context manager like `merged`, with further preparations that pay off over many passes."""
         return nullcontext()
+
+    @contextmanager
+    def without_merging(self) -> Iterator[None]:
+        """Context manager in which passes without gradients compute as those with gradients do."""
+        could_merge = self.can_merge
+        self.can_merge = False
+        try:
+            yield
+        finally:
+            self.can_merge = could_merge
 
     def check_gradients(self) -> AbstractContextManager[None]:
         """Return a context manager that checks the gradients of a backward pass. See `Policy.check_gradients`."""

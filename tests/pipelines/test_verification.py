@@ -224,10 +224,11 @@ def test_settings_that_change_gradients_raise_no_alarm(settings: dict[str, Any],
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    "family", [name if name == "hidream" else pytest.param(name, marks=pytest.mark.slow) for name in FAMILIES]
+    "family",
+    [name if name in ("hidream", "hunyuan-dit") else pytest.param(name, marks=pytest.mark.slow) for name in FAMILIES],
 )
 def test_every_family_passes_with_all_linear_layers(family: str):
-    """HiDream's experts compute without gradients, unless they are in training mode."""
+    """HiDream's experts have gradients only in training mode, and Hunyuan-DiT's pooler never calls its layers."""
     policy = make_policy(family, adapter=AdapterConfig(rank=2, targets="linear"))
     [sample] = policy.sample(make_prompts(family)[:1], SEEDS[:1])
     policy.verify(sample)

@@ -212,7 +212,9 @@ def test_plan_counts_merged_lora():
     merged = estimate_resources(config, algorithm)
     unmerged = estimate_resources(quantized, algorithm)
     rates = (gpu.flops_per_s, gpu.bytes_per_s)
-    assert 0.8 < merged.profile.sampling.seconds(*rates) / unmerged.profile.sampling.seconds(*rates) < 0.95
+    num_rows = 2 * 4  # a guided batch, which shares the merge
+    ratio = merged.profile.sampling.seconds(*rates, num_rows) / unmerged.profile.sampling.seconds(*rates, num_rows)
+    assert 0.8 < ratio < 0.95
     profile = merged.profile
     assert profile.reference.seconds(*rates) < profile.merged.seconds(*rates) < profile.training.seconds(*rates)
     assert unmerged.profile.merged == unmerged.profile.training

@@ -421,7 +421,7 @@ SDXL = {
     "rewards": [{"name": "pickscore"}],
     "sampling": {"samples_per_prompt": 2, "num_inference_steps": 2, "guidance_scale": 5.0},
     "training": {"steps": 2},
-    "evaluation": {"prompts": "shapes:all/2500/1", "seeds_per_prompt": 1},
+    "evaluation": {"prompts": "shapes:all/2500/1", "seeds_per_prompt": 1, "every": 1, "num_interim_prompts": None},
 }
 
 

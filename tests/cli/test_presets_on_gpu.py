@@ -8,7 +8,7 @@ from raftdiff.config.loading import list_presets, load_config, load_preset
 from support.cli import run_cli
 from support.gpu import NEEDS_GPU
 from support.marks import mark_slow
-from tools.simulated_gpu.dry_run.runner import large_presets, write_votes
+from tools.simulated_gpu.dry_run.runner import large_presets, write_example_images, write_votes
 
 pytestmark = NEEDS_GPU
 
@@ -24,6 +24,8 @@ def test_built_in_preset_trains_resumes_and_exports(name, tmp_path):
     if config.data:
         options.append(f"--data.path={write_votes(tmp_path, 10)}")
         options.append("--rewards.0.options.model=shapes")
+    if any(reward.uses_run_references for reward in config.rewards):
+        options.append(f"--references={write_example_images(tmp_path / 'examples')}")
     run_folder = tmp_path / name
     commands = [
         ["train", "--preset", name, f"--output={tmp_path}", *options],

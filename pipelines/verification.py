@@ -240,19 +240,21 @@ def _check_slope(
         return (measure_after_step(step_size) - measure_after_step(-step_size)) / (2 * predicted)
 
     name = f"the gradient of the {position} layers predicts the loss"
+    is_coarse = epsilon >= torch.finfo(torch.float16).eps
     ratios = []
     for relative_change in PREDICTED_CHANGES:
         ratio = measure_ratio(relative_change)
         if not math.isfinite(ratio):
             report_check(Check(name=name, outcome="warning", message="the loss is not finite after a step"))
             return
+        ratios.append(ratio)
+        if is_coarse:  # a small step is so noisy that it may match a wrong gradient by chance
+            ratio = median(ratios)
         if 1 / MAX_SLOPE_RATIO <= ratio <= MAX_SLOPE_RATIO:
             report_check(Check(name=name, outcome="passed", value=ratio))
             return
-        ratios.append(ratio)
 
     steps_agree = max(ratios) - min(ratios) < MAX_SLOPE_SPREAD * max(map(abs, ratios))
-    is_coarse = epsilon >= torch.finfo(torch.float16).eps
     if is_coarse and not steps_agree:  # otherwise, the curvature over a large step could hide a wrong gradient
         ratio = measure_ratio(LARGE_PREDICTED_CHANGE)
         if 1 / MAX_SLOPE_RATIO <= ratio <= MAX_SLOPE_RATIO:

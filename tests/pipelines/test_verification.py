@@ -330,6 +330,7 @@ def test_difference_that_could_be_rounding_is_warning_in_log_and_report(tmp_path
 
 
 @pytest.mark.integration
+@pytest.mark.processor
 def test_slightly_wrong_slope_is_warning_in_16_bits(tmp_path: Path):
     pipeline = make_tiny_pipeline().to(torch.bfloat16)
     pipeline.unet.conv_out.register_forward_hook(lambda _, args, out: out.detach() + 3 * (out - out.detach()))

@@ -27,7 +27,7 @@ from raftdiff.pipelines.diffusion.configuration import configure_pipeline
 from raftdiff.pipelines.diffusion.guidance import GuidanceArgument
 from raftdiff.pipelines.diffusion.introspection import check_pipeline, get_size_multiple
 from raftdiff.pipelines.diffusion.label_pipelines import add_prompt_interface, is_unconditional
-from raftdiff.pipelines.diffusion.loading.pipeline import load_pipeline
+from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.diffusion.sampler import DiffusionSampler
 from raftdiff.pipelines.lora.apply import attach_lora
 from raftdiff.pipelines.lora.files import list_weight_files

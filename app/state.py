@@ -19,7 +19,7 @@ from raftdiff.core.types import Prompt
 from raftdiff.data.prompts import load_prompts
 from raftdiff.loop.evaluation.references import restore_baseline
 from raftdiff.pipelines.diffusion.label_pipelines import is_unconditional
-from raftdiff.pipelines.diffusion.loading.pipeline import get_pipeline_class
+from raftdiff.pipelines.diffusion.loading import get_pipeline_class
 from raftdiff.workflows.runs import resolve_run_folder
 from raftdiff.workflows.saved_run import SavedRun, open_run
 

@@ -21,7 +21,7 @@ from raftdiff.loop.evaluation.interim import evaluate_base
 from raftdiff.loop.folder.checkpointing import save_checkpoint
 from raftdiff.loop.folder.publishing import publish_base
 from raftdiff.loop.run import Session
-from raftdiff.pipelines.diffusion.loading.pipeline import load_pipeline
+from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.runtime.interrupts import StopRequest
 from raftdiff.runtime.memory import release_memory
 from raftdiff.runtime.programs import configure_logging

@@ -30,7 +30,7 @@ from raftdiff.config.loading import parse_config
 from raftdiff.config.schema import Dtype, ModelConfig, RunConfig
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.pipelines.diffusion.loading.pipeline import load_pipeline
+from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.diffusion.prompts.arguments import UnconditionalPrompt
 from raftdiff.runtime.precision import DTYPES

@@ -200,7 +200,7 @@ def _check_is_pipeline(pipeline: object) -> None:
 
 def _inspect_named_model(settings: Mapping[str, object]) -> tuple[str, list[str]]:
     """Return the modality of a model and the image arguments of its pipeline, without loading its weights."""
-    from raftdiff.pipelines.diffusion.loading.pipeline import read_transformers_config
+    from raftdiff.pipelines.diffusion.loading import read_transformers_config
 
     model = validate_settings(ModelConfig, settings, where="align(): model")
     if "modality" in settings:

@@ -23,7 +23,7 @@ from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError
 from raftdiff.core.registry import REWARDS
 from raftdiff.core.types import Prompt
-from raftdiff.pipelines.diffusion.loading.pipeline import load_empty_pipeline, resolve_config_path
+from raftdiff.pipelines.diffusion.loading import load_empty_pipeline, resolve_config_path
 from raftdiff.pipelines.diffusion.loading.single_file import is_single_file
 from raftdiff.reward_models.requirements import find_inapplicable, list_columns
 

@@ -34,7 +34,7 @@ from raftdiff.pipelines.pipeline_utils import get_denoiser
 from raftdiff.runtime.downloads import check_download
 from raftdiff.runtime.patching import patch_attribute
 
-from .loading.pipeline import build_meta_pipeline
+from .loading import build_meta_pipeline
 
 
 class TrainingAdapter:

@@ -26,7 +26,7 @@ from raftdiff.core.errors import ConfigError, MissingExtraError, WeightsError, t
 from raftdiff.core.registry import model_path
 from raftdiff.core.types import Prompt
 from raftdiff.data.chat_template import ChatTemplate
-from raftdiff.pipelines.diffusion.loading.pipeline import check_model_path
+from raftdiff.pipelines.diffusion.loading import check_model_path
 from raftdiff.pipelines.lora.lora import list_adapters
 from raftdiff.pipelines.lora.read import read_lora
 from raftdiff.pipelines.pipeline_utils import check_weights_for_training

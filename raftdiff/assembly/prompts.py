@@ -62,7 +62,7 @@ InspectFn = Callable[[ModelConfig, object], PipelineSignature | None]
 def inspect_pipeline(model: ModelConfig, pipeline: object) -> PipelineSignature | None:
     """Return the signature of a loaded `pipeline`, or else of `model.path`, or None if that cannot be read."""
     from raftdiff.pipelines.diffusion.families import get_family
-    from raftdiff.pipelines.diffusion.loading.pipeline import get_pipeline_class
+    from raftdiff.pipelines.diffusion.loading import get_pipeline_class
     from raftdiff.pipelines.diffusion.prompts.arguments import list_image_arguments, list_required_images
 
     pipeline_class = type(pipeline) if pipeline is not None else get_pipeline_class(model)

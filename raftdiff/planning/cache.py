@@ -113,7 +113,7 @@ def _read_model_files(model: ModelConfig) -> dict[str, bytes]:
     """Read the configuration files of a pipeline that are on this machine, by their paths."""
     source = os.path.expanduser(model.path)
     if model.config or source.endswith(".safetensors") or os.path.isfile(source):
-        from raftdiff.pipelines.diffusion.loading.pipeline import resolve_config_path
+        from raftdiff.pipelines.diffusion.loading import resolve_config_path
 
         source = resolve_config_path(model)
     folder = Path(source)

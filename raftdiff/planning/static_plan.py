@@ -73,7 +73,7 @@ def build_static_plan(
     trajectory = None
     if config.model.modality == "image" and (guidance_scale is None or algorithm.noise_level is not None):
         from raftdiff.pipelines.diffusion.guidance import GuidanceArgument
-        from raftdiff.pipelines.diffusion.loading.pipeline import load_empty_pipeline
+        from raftdiff.pipelines.diffusion.loading import load_empty_pipeline
 
         pipeline = load_empty_pipeline(config.model)
         if guidance_scale is None:

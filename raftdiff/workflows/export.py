@@ -146,7 +146,7 @@ def convert_for_comfyui(run: RunLike, output: Path, *, round: int | None = None)
     """
     from diffusers.loaders.lora_base import LORA_ADAPTER_METADATA_KEY
 
-    from raftdiff.pipelines.diffusion.loading.pipeline import build_meta_pipeline
+    from raftdiff.pipelines.diffusion.loading import build_meta_pipeline
     from raftdiff.pipelines.lora.kohya import COMFYUI_DTYPE, save_kohya
     from raftdiff.pipelines.lora.read import read_lora
 

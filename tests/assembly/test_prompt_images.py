@@ -11,7 +11,7 @@ from PIL import Image
 from raftdiff.assembly import prompts
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import DataError
-from raftdiff.pipelines.diffusion.loading import pipeline as loading
+from raftdiff.pipelines.diffusion import loading
 
 WHITE, BLACK = (Image.new("RGB", (8, 8), color) for color in ("white", "black"))
 

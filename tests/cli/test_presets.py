@@ -21,7 +21,7 @@ from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import list_presets, load_preset
 from raftdiff.config.schema import RunConfig
 from raftdiff.data.prompts import load_packaged_prompts
-from raftdiff.pipelines.diffusion.loading.pipeline import load_pipeline
+from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.planning.static_plan import build_static_plan
 from support.cli import run_cli, run_cli_failing
 from support.families import make_pipeline

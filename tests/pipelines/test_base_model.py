@@ -19,7 +19,7 @@ from raftdiff.config.schema import AdapterConfig, ModelConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError, WeightsError
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.configuration import configure_pipeline
-from raftdiff.pipelines.diffusion.loading.pipeline import build_empty_components, load_empty_pipeline, load_pipeline
+from raftdiff.pipelines.diffusion.loading import build_empty_components, load_empty_pipeline, load_pipeline
 from raftdiff.pipelines.diffusion.loading.single_file import infer_config_repo
 from raftdiff.pipelines.diffusion.prompts.encodings import hash_encoders
 from raftdiff.pipelines.lora.apply import load_lora

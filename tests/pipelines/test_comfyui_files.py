@@ -14,7 +14,7 @@ from safetensors.torch import load_file, save_file
 
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import WeightsError
-from raftdiff.pipelines.diffusion.loading.pipeline import load_pipeline
+from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.diffusion.loading.single_file import infer_config_repo
 from raftdiff.pipelines.lora.apply import load_lora
 from raftdiff.pipelines.lora.lokr import KroneckerUpdate

@@ -33,7 +33,7 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.attention import get_attention_api, set_attention_backend
 from raftdiff.pipelines.diffusion.configuration import configure_pipeline
 from raftdiff.pipelines.diffusion.introspection import get_size_multiple
-from raftdiff.pipelines.diffusion.loading.pipeline import load_pipeline
+from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.diffusion.memory_savers import offload_components
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.language.policy import LanguagePolicy

@@ -18,7 +18,7 @@ from raftdiff.app.models import ImageSettings, LoraFile, ModelManager, ModelVari
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.config.schema import AdapterConfig, ModelConfig
 from raftdiff.core.errors import ConfigError, WeightsError
-from raftdiff.pipelines.diffusion.loading.pipeline import build_empty_components, get_pipeline_class, load_pipeline
+from raftdiff.pipelines.diffusion.loading import build_empty_components, get_pipeline_class, load_pipeline
 from raftdiff.pipelines.quantization import get_quantized_format
 from raftdiff.planning.estimate import estimate_resources
 from raftdiff.workflows.export import export_merged

@@ -22,7 +22,7 @@ from raftdiff.config.schema import AdapterConfig, ModelConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.configuration import configure_pipeline
-from raftdiff.pipelines.diffusion.loading.pipeline import load_pipeline
+from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.language.model import LanguageModel, load_language_model
 from raftdiff.pipelines.language.policy import LanguagePolicy
 from raftdiff.pipelines.lora.apply import load_lora

@@ -16,7 +16,7 @@ from raftdiff.assembly.build import build, build_policy
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import WeightsError
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.pipelines.diffusion.loading.pipeline import load_empty_pipeline, load_pipeline
+from raftdiff.pipelines.diffusion.loading import load_empty_pipeline, load_pipeline
 from raftdiff.pipelines.diffusion.loading.single_file import infer_config_repo
 from raftdiff.workflows.export import export_merged
 from support import tiny_models

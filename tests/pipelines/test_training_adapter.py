@@ -15,7 +15,7 @@ from raftdiff.assembly.checks import build_algorithm
 from raftdiff.config.schema import AdapterConfig, ModelConfig
 from raftdiff.core.errors import ConfigError, ResumeError, WeightsError
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.pipelines.diffusion.loading.pipeline import load_pipeline
+from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.diffusion.optimization import compile_denoiser
 from raftdiff.pipelines.diffusion.training_adapter import TrainingAdapter
 from raftdiff.planning.estimate import estimate_resources

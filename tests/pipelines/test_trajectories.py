@@ -17,7 +17,7 @@ from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.functional.losses import gaussian_kl
 from raftdiff.pipelines.diffusion.configuration import configure_pipeline
-from raftdiff.pipelines.diffusion.loading.pipeline import load_pipeline
+from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.diffusion.schedule import NoiseSchedule, gaussian_log_prob
 from raftdiff.storage.samples import SampleStore

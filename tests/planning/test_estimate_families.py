@@ -11,7 +11,7 @@ import pytest
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.config.loading import parse_config
 from raftdiff.config.schema import ModelConfig
-from raftdiff.pipelines.diffusion.loading.pipeline import load_pipeline
+from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.quantization import build_pipeline_quantization
 from raftdiff.planning.estimate import ResourceEstimate, estimate_resources
 from support.families import make_pipeline

@@ -32,7 +32,8 @@ SHORT_DEMO = {
     "prompts": {"source": "shapes:bare/8", "per_round": 2},
     "sampling": {"samples_per_prompt": 4, "num_inference_steps": 3, "guidance_scale": 3},
     "training": {"steps": 2},
-    "evaluation": {"prompts": "shapes:bare/2/9", "early_stopping": False},
+    # The tests wait for the LoRAs of single rounds, which rounds this small leave only if they are evaluated.
+    "evaluation": {"prompts": "shapes:bare/2/9", "every": 1, "early_stopping": False},
 }
 WEIGHTS = "pytorch_lora_weights.safetensors"
 

@@ -35,6 +35,8 @@ def result_and_output(tmp_path_factory):
         errors = SimpleNamespace(text="", isatty=lambda: False, flush=lambda: None)
         errors.write = lambda text: setattr(errors, "text", errors.text + text)
         patch.setattr(sys, "stderr", errors)
+        # A time left of less than a second is not shown, and this run is that short on a fast machine.
+        patch.setattr("raftdiff.loop.time_left.MARGIN", 100)
         result = align(make_tiny_pipeline(), PROMPTS, redness, output=str(tmp_path_factory.mktemp("runs")), **SETTINGS)
     return result, errors.text
 

@@ -36,7 +36,7 @@ from raftdiff.pipelines.lora.lora import inject_frozen_lora, list_adapters
 from raftdiff.pipelines.lora.names import MAGNITUDE
 from raftdiff.pipelines.lora.read import read_lora
 from raftdiff.pipelines.pipeline_utils import get_denoiser
-from raftdiff.reporting.images import make_frame_strip
+from raftdiff.reward_models.outputs import to_pil
 from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.memory import list_modules
 from raftdiff.workflows.runs import resolve_run_config
@@ -94,8 +94,8 @@ class GeneratedImage:
 
     @property
     def image(self) -> Image.Image:
-        """The image in PIL format. For a video, a strip of its frames."""
-        return Image.fromarray(make_frame_strip(self.sample).permute(1, 2, 0).numpy())
+        """The image in PIL format."""
+        return to_pil(self.sample)
 
     @property
     def png(self) -> bytes:

@@ -42,7 +42,6 @@ TOY_REWARDS: list[dict[str, Any]] = [
 PAPER_OPTIONS: dict[str, dict[str, Any]] = {
     "raft": {"baseline": False, "keep_ties": True},
     "rest": {"baseline": False, "keep_ties": True},
-    "rwr": {"baseline": False, "keep_ties": True},
     "dpo": {"relative": False, "nll_weight": 0.0},
     "policy-gradient": {"timestep_fraction": 1.0},
     "ppo": {"keep_ties": True},

@@ -65,7 +65,6 @@ OPTIONS = {
     "rslora": Option({"adapter": {"rank_stabilized": True}}),
     "text-encoders": Option({"adapter": {"text_encoders": True}}),
     "full": Option({"adapter": {"method": "full"}}),
-    "writer": Option({"prompts": {"source": "shapes-text:caption/512/41", "writer": {"max_new_tokens": 24}}}),
     "sizes": Option({"sampling": {"sizes": SIZES}}),
     "image-to-image": Option({"rewards": [BRIGHTNESS]}, metric="brightness"),  # the input decides the rating
     "alignprop": Option(_describe_algorithm("reward-gradient", variant="alignprop") | GRADIENTS),

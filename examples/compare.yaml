@@ -1,5 +1,5 @@
 # Compare all algorithms on the toy model with the same number of denoiser passes. Settings are the best ones in
-# benchmarks/log.md ("DDPO and DiffusionNFT", "RAM") and its history, and none was chosen on the evaluation prompts
+# benchmarks/log.md ("DDPO and DiffusionNFT") and its history, and none was chosen on the evaluation prompts
 # below. Each method trains with three seeds.
 name: compare
 budget: 15000
@@ -70,8 +70,6 @@ methods:
     training: {learning_rate: 3.0e-3, steps: null, ema_decay: 0.0}
   rest:
     algorithm: {name: rest, options: {thresholds: [0.5, 0.75, 0.875], baseline: false}}
-  rwr:
-    algorithm: {name: rwr, options: {beta: 0.5, min_weight: 0.2, baseline: false}}
   dpo:
     algorithm: {name: dpo, options: {beta: 100, relative: false}}
     training: {ema_decay: 0.0}
@@ -85,18 +83,6 @@ methods:
     sampling: {guidance_scale: 1.0}
     training: {learning_rate: 3.0e-3, steps: null, ema_decay: 0.9, timesteps: uniform}
     evaluation: {guidance_scales: [1.5]}
-  ram:
-    algorithm: {name: ram, options: {multiplier: 5}}
-    prompts: {per_round: 16}
-    sampling: {guidance_scale: 1.0}
-    training:
-      learning_rate: 3.0e-3
-      betas: [0.7, 0.999]
-      steps: null
-      ema_decay: 0.9
-      caption_dropout: 0.0
-      timesteps: highest-noise
-    evaluation: {every: 5, guidance_scales: [1.5]}
   flow-dppo:
     algorithm: {name: policy-gradient, options: {form: divergence, clip: 1.0e-2, steps_per_sample: 5}}
     sampling: {guidance_scale: 1.0}

@@ -21,12 +21,10 @@ def get_pixels(sample: Sample) -> torch.Tensor:
         uint8 [3, height, width].
 
     Raises:
-        DataError: the sample has no image, or is a video.
+        DataError: the sample has no image.
     """
     if sample.image is None:
         raise DataError(f"sample {sample.id} has no image; this reward scores images")
-    if sample.image.dim() > 3:
-        raise DataError(f"sample {sample.id} is a video; this reward scores images")
     return sample.image
 
 

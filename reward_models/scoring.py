@@ -10,14 +10,14 @@ import logging
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from itertools import chain, compress, islice
+from itertools import compress, islice
 from typing import NamedTuple
 
 import torch
 
 from raftdiff.config.schema import CombineMethod
 from raftdiff.core.errors import ConfigError, EndpointError, OutageError, ScoringError, truncate
-from raftdiff.core.reward import DifferentiableReward, Features, Reward, WeightedReward, convert_scores, split_frames
+from raftdiff.core.reward import DifferentiableReward, Features, Reward, WeightedReward, convert_scores
 from raftdiff.core.types import Moments, Prompt, Sample, ScoredSample
 from raftdiff.functional.objectives import (
     RewardCombination,
@@ -244,14 +244,10 @@ def _score_isolating_failures(samples: Sequence[Sample], reward: Reward, failure
 
 
 def _score_batch(samples: Sequence[Sample], reward: Reward) -> torch.Tensor:
-    """Call the reward once. The score of a video is the mean over its scored frames."""
-    frames_by_sample = [split_frames(sample, reward.frames) for sample in samples]
-    frames = [_copy_image(frame) for frame in chain.from_iterable(frames_by_sample)]
-    value_N = convert_scores(reward.score(frames), len(frames), reward.name)
+    """Call the reward once."""
+    value_B = convert_scores(reward.score([_copy_image(sample) for sample in samples]), len(samples), reward.name)
     reward.scorings += len(samples)
-    frame_counts = [len(sample_frames) for sample_frames in frames_by_sample]
-    values_by_sample = value_N.detach().cpu().split(frame_counts)
-    return torch.stack([value_F.mean() for value_F in values_by_sample])
+    return value_B.detach().cpu()
 
 
 def _copy_image(sample: Sample) -> Sample:

@@ -84,7 +84,7 @@ def get_attention_api(denoiser: ModelMixin) -> str | None:
             attention_processors.append(processor)
     if not attention_processors:
         return None
-    # Newer families, such as FLUX, Qwen-Image and Wan.
+    # Newer families, such as FLUX and Qwen-Image.
     if all(_compat.supports_attention_backends(processor) for processor in attention_processors):
         return "dispatch"
     if all(type(processor) in XFORMERS_COMPATIBLE_PROCESSORS for processor in attention_processors):

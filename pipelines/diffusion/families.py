@@ -94,8 +94,6 @@ class Family:
     """Whether the pipeline passes its images through `run_safety_checker`."""
     has_watermark: bool = False
     """Whether the pipeline adds a watermark whenever invisible-watermark is installed."""
-    is_video: bool = False
-    """Whether the pipeline generates videos. Its VAE does not show this: some image models use a video VAE."""
     is_flow_map: bool = False
     """Whether the denoiser also takes the timestep at which a step ends, and predicts the mean velocity up to it."""
     vae_alias: str | None = None
@@ -124,8 +122,6 @@ FAMILIES: dict[str, dict[str, Any]] = {
     "Flux2KleinPipeline": {"is_image_optional": True, "kohya_format": "flux2"},
     "FluxKontextPipeline": {"is_image_optional": True, "kohya_format": "flux"},
     "GlmImagePipeline": {"is_image_optional": True},
-    "HeliosPipeline": {"is_image_optional": True},
-    "HeliosPyramidPipeline": {"is_image_optional": True},
     "QwenImage21Pipeline": {"is_image_optional": True},
     "ZImageOmniPipeline": {"is_image_optional": True},
     # Modular pipelines
@@ -176,7 +172,6 @@ def _detect_family(pipeline: Any, pipeline_class: type) -> Family:
         has_linear_shift=scheduler_config.get("time_shift_type") == "linear",  # CogView 4
         has_safety_checker=hasattr(pipeline, "run_safety_checker"),  # SD 1, LCM, HunyuanDiT
         has_watermark=hasattr(pipeline, "watermark"),  # SDXL
-        is_video=hasattr(pipeline, "video_processor"),  # Wan, CogVideoX, HunyuanVideo, LTX-Video, Mochi and others
         is_flow_map=getattr(transformer_config, "flow_map", False),  # the distilled FLUX.3
         vae_alias="movq" if has_movq else None,
         needs_denormalizing=has_movq or is_pixel_space,
@@ -187,11 +182,6 @@ def _detect_family(pipeline: Any, pipeline_class: type) -> Family:
 
 def _detect_second_denoiser(pipeline: Any) -> str | None:
     """Return the `unsupported_reason` of a pipeline with two denoisers, or None if it has one."""
-    if getattr(pipeline, "transformer_2", None) is not None:  # Wan 2.2
-        return (
-            "has two denoisers, one for each range of timesteps, and raftdiff trains one; choose a model with a single "
-            "denoiser, such as Wan 2.1"
-        )
     if getattr(pipeline, "unconditional_transformer", None) is not None:  # Ideogram 4
         return (
             "has a second denoiser for unconditional predictions, and raftdiff trains one; choose a model with a "

@@ -15,6 +15,8 @@ from .families import get_family
 
 # Two-stage pipelines (Kandinsky 2, Stable Cascade, Stable unCLIP, GLM-Image) have such arguments for their other model.
 TWO_STAGE_ARGUMENT_PREFIXES = ("prior_", "decoder_")
+# Only the arguments tell: some image pipelines have a video VAE or a `video_processor`.
+VIDEO_ARGUMENTS = {"num_frames", "video_length", "video"}
 
 
 def check_pipeline(pipeline: DiffusionPipeline) -> None:
@@ -23,9 +25,18 @@ def check_pipeline(pipeline: DiffusionPipeline) -> None:
     Raises:
         ConfigError: the pipeline is not supported. The message gives the reason.
     """
+    reject_video_pipeline(type(pipeline))
     reason = _find_unsupported_reason(pipeline)
     if reason:
         raise ConfigError(f"{type(pipeline).__name__} {reason}")
+
+
+def reject_video_pipeline(pipeline_class: type) -> None:
+    """Raise ConfigError if pipelines of this class generate videos."""
+    if VIDEO_ARGUMENTS.intersection(inspect.signature(pipeline_class.__call__).parameters):
+        raise ConfigError(
+            f"{pipeline_class.__name__} generates videos, and support for them was removed; choose an image model"
+        )
 
 
 def _find_unsupported_reason(pipeline: DiffusionPipeline) -> str | None:
@@ -88,14 +99,9 @@ def get_size_multiple(pipeline: DiffusionPipeline, denoiser: ModelMixin) -> int:
     It covers a patch of the denoiser or a token of packed latents, and 8, which older pipelines require with any VAE.
     """
     patch_size = denoiser.config.get("patch_size") or 1
-    if not isinstance(patch_size, int):  # video models such as Wan have (frames, height, width)
+    if not isinstance(patch_size, int):  # the transformer of Anima has (frames, height, width)
         patch_size = patch_size[-1]
-    processor = getattr(pipeline, "video_processor", None) or getattr(pipeline, "image_processor", None)
+    processor = getattr(pipeline, "image_processor", None)
     processor_scale = processor.config.vae_scale_factor if processor else 1
     vae_scale = getattr(pipeline, "vae_scale_factor", processor_scale)
     return math.lcm(8, processor_scale, vae_scale * patch_size)
-
-
-def is_video_pipeline(pipeline: DiffusionPipeline) -> bool:
-    """Return True if a pipeline generates videos."""
-    return get_family(pipeline).is_video

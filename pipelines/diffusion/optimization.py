@@ -73,7 +73,7 @@ def compile_denoiser(denoiser: ModelMixin, **options: Any) -> None:
         ) from error
     # UNets have blocks of several widths, and each is compiled for sampling, training, the reference and batch sizes.
     raise_recompile_limit()
-    if _compat.has_repeated_blocks(denoiser):  # SD, SDXL, FLUX, Qwen-Image, Wan and others, but not SD3
+    if _compat.has_repeated_blocks(denoiser):  # SD, SDXL, FLUX, Qwen-Image and others, but not SD3
         denoiser.compile_repeated_blocks(**options)
     else:
         denoiser.compile(**options)

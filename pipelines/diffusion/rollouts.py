@@ -16,7 +16,6 @@ from raftdiff.pipelines.pipeline_utils import get_offload_device
 from raftdiff.runtime import _compat
 
 from .families import get_family
-from .introspection import is_video_pipeline
 from .patches import StopPipeline, autocast_denoiser, checkpoint_by_layer, checkpoint_denoiser
 from .predictor import Predictor
 from .prompts.ragged import run_by_shape
@@ -183,10 +182,6 @@ class Rollouts:
 def check_differentiable(pipeline: DiffusionPipeline, denoiser: torch.nn.Module) -> None:
     """Raise ConfigError if the gradient of a reward cannot reach the denoiser."""
     name = type(pipeline).__name__
-    if is_video_pipeline(pipeline):
-        raise ConfigError(
-            f"{name} generates videos, and rewards have gradients of images only: choose another algorithm"
-        )
     if get_offload_device(denoiser) is not None:
         raise ConfigError(
             f"this {name} is offloaded (enable_model_cpu_offload), but the gradient of a reward needs the denoiser and "

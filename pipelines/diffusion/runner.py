@@ -309,7 +309,7 @@ class PipelineRunner:
         guidance_scale: float,
         recorder: TrajectoryRecorder | None = None,
     ) -> list[Sample]:
-        """Generate an image or a video for each prompt, in one pipeline call.
+        """Generate an image for each prompt, in one pipeline call.
 
         Args:
             prompts: one for each row.
@@ -386,15 +386,14 @@ class PipelineRunner:
         ]
 
     def normalize_images(self, output: BaseOutput) -> torch.Tensor:
-        """Extract the images or videos of a pipeline call with `output_type="pt"`, as RGB in [0, 1].
+        """Extract the images of a pipeline call with `output_type="pt"`, as RGB in [0, 1].
 
         Some pipelines return values in [-1, 1] (Kandinsky 3), or an alpha channel (Qwen-Image 2.1).
 
         Returns:
-            The pixels, [..., 3, H, W].
+            The pixels, [B, 3, H, W].
         """
-        first_field = next(iter(output))  # `images` or `frames`
-        images = output[first_field][..., :3, :, :]
+        images = output[0][:, :3]
         if self.family.needs_denormalizing:
             return images / 2 + 0.5
         return images

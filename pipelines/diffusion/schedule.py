@@ -99,7 +99,7 @@ class NoiseSchedule:
             raise ConfigError(f"{type(scheduler).__name__}: prediction type {self.prediction!r} cannot be trained")
         ddpm_config = {key: value for key, value in config.items() if key != "snr_shift_scale"}
         self.forward = DDPMScheduler.from_config(ddpm_config)
-        if "snr_shift_scale" in config:  # CogVideoX; only its own schedulers apply it
+        if "snr_shift_scale" in config:  # CogView 3; only CogVideoX's schedulers apply it
             self.forward.alphas_cumprod = scheduler.alphas_cumprod.float()
         self.last_alpha_bar = 1.0 if config.get("set_alpha_to_one", True) else float(self.forward.alphas_cumprod[0])
 
@@ -311,7 +311,7 @@ class NoiseSchedule:
         supported: tuple[type, ...] = (DDIMScheduler, DDPMScheduler)
         if self.is_flow_matching:
             supported = (FlowMatchEulerDiscreteScheduler,)
-        elif "snr_shift_scale" in pipeline.scheduler.config:  # CogVideoX
+        elif "snr_shift_scale" in pipeline.scheduler.config:  # CogView 3
             supported = (CogVideoXDDIMScheduler,)
         if not isinstance(pipeline.scheduler, supported):
             raise ConfigError(

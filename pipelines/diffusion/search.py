@@ -23,7 +23,7 @@ from raftdiff.data.images import to_tensor
 from raftdiff.functional.best_of_n import find_best_in_groups
 from raftdiff.functional.image_statistics import find_invalid_reason
 
-from .introspection import is_video_pipeline
+from .introspection import reject_video_pipeline
 
 logger = logging.getLogger(__name__)
 
@@ -64,10 +64,7 @@ class BestOfNPipeline:
     def __init__(self, pipeline: DiffusionPipeline, score: ScoreFn, n: int, *, batch_size: int = 1):
         if batch_size < 1:
             raise ConfigError(f"batch_size of best-of-n is {batch_size}; give 1 or more")
-        if is_video_pipeline(pipeline):
-            raise ConfigError(
-                f"{type(pipeline).__name__} generates videos, and this returns images: use `raftdiff sample --best-of`"
-            )
+        reject_video_pipeline(type(pipeline))
         # Bypass `__setattr__`, which forwards new attributes to the pipeline.
         vars(self).update(pipeline=pipeline, score=score, n=n, batch_size=batch_size)
 

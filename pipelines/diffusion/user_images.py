@@ -21,7 +21,7 @@ from raftdiff.pipelines.output_encoder import OutputEncoder
 from raftdiff.runtime.batches import AdaptiveBatcher, group_indices
 from raftdiff.runtime.sharding import is_sharded
 
-from .introspection import get_sample_size, is_video_pipeline
+from .introspection import get_sample_size
 from .patches import StopPipeline, can_overflow
 from .sampler import DiffusionSampler
 from .scheduler_patches import ConstantScheduler, use_scheduler
@@ -56,11 +56,7 @@ class UserImageEncoder(OutputEncoder):
             pairs: whether the rows are preference pairs.
             wanted: a predicate on the zero-based row index. Other rows are skipped.
             input_image_folder: where to store the input images of the prompts.
-
-        Raises:
-            ConfigError: the pipeline generates videos.
         """
-        self._reject_video_pipeline()
         is_automatic = data.aspect_ratio_buckets is None
         has_fixed_sizes = bool(self._sizes) or self._is_pixel_space
         has_buckets = not has_fixed_sizes if is_automatic else data.aspect_ratio_buckets
@@ -107,20 +103,13 @@ class UserImageEncoder(OutputEncoder):
             Its latents as from `encode`, but in the dtype of the VAE.
 
         Raises:
-            ConfigError: the pipeline generates videos, or as in `encode`.
+            ConfigError: as in `encode`.
         """
-        self._reject_video_pipeline()
         generator = torch.Generator().manual_seed(0)
         image = torch.randint(256, (3, *self.sizes[0]), generator=generator, dtype=torch.uint8)
         [sample] = self.encode([Prompt(text="")], [image])
         assert sample.latents is not None
         return sample.latents if self._is_pixel_space else sample.latents.to(self._pipeline.vae.dtype)
-
-    def _reject_video_pipeline(self) -> None:
-        if is_video_pipeline(self._pipeline):
-            raise ConfigError(
-                f"data.path: {type(self._pipeline).__name__} generates videos, and your own data has images"
-            )
 
     @functools.cached_property
     def sizes(self) -> Sequence[Size]:

@@ -31,7 +31,7 @@ def patch_xformers() -> None:
     import xformers.ops
 
     xformers.ops.memory_efficient_attention = _with_sdpa_inputs(xformers.ops.memory_efficient_attention)
-    # This serves the families that use `dispatch_attention_fn`, such as FLUX, Qwen-Image and Wan.
+    # This serves the families that use `dispatch_attention_fn`, such as FLUX and Qwen-Image.
     backends = _compat.get_attention_backends()
     backends[AttentionBackendName.XFORMERS] = _with_additive_mask(backends[AttentionBackendName.XFORMERS])
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
@@ -28,7 +28,6 @@ from raftdiff.core.types import Prompt
 from raftdiff.data.chat_template import ChatTemplate
 from raftdiff.pipelines.diffusion.loading import check_model_path
 from raftdiff.pipelines.lora.lora import list_adapters
-from raftdiff.pipelines.lora.read import read_lora
 from raftdiff.pipelines.pipeline_utils import check_weights_for_training
 from raftdiff.pipelines.quantization import build_quantization_config, check_quantization, quantize_on_device
 from raftdiff.runtime.architectures import check_architecture
@@ -125,26 +124,6 @@ def load_prompt_encoder(config: RunConfig) -> PromptEncoder:
     return PromptEncoder(
         tokenizer, model_config, max_new_tokens=config.sampling.max_new_tokens, chat=config.model.chat_template
     )
-
-
-def check_language_model(config: RunConfig, prompts: Sequence[Prompt], lora: str | None = None) -> None:
-    """Check a language model, its prompts and a LoRA that must fit it, without loading the model's weights.
-
-    Raises:
-        WeightsError: `config` does not name a language model, or the LoRA does not fit it.
-        ConfigError: a prompt leaves no room for its completion.
-    """
-    model_config = _load_config(config.model)
-    tokenizer = load_tokenizer(config.model)
-    with torch.device("meta"):
-        meta_model = get_auto_class(model_config).from_config(model_config)
-    encode_prompt = PromptEncoder(
-        tokenizer, model_config, max_new_tokens=config.sampling.max_new_tokens, chat=config.model.chat_template
-    )
-    for prompt in prompts:
-        encode_prompt(prompt)
-    if lora is not None:
-        read_lora(Path(lora), LanguageModel(transformer=meta_model, tokenizer=tokenizer))
 
 
 def _load_pretrained(model: ModelConfig, from_pretrained: Callable[..., T], **kwargs: object) -> T:

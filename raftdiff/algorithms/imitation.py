@@ -1,4 +1,4 @@
-"""The base class of RAFT, ReST and reward-weighted regression, which fine-tune a model on its own best samples.
+"""The base class of RAFT and ReST, which fine-tune a model on its own best samples.
 
 The papers minimize the negative log-likelihood of these samples, or for images the denoising loss. Guided or few-step
 images do not follow the distribution that the denoiser models, so that loss has a gradient even without selection,

@@ -65,7 +65,6 @@ if TYPE_CHECKING:
     from raftdiff.pipelines.policy import PipelinePolicy
     from raftdiff.pipelines.sampler import PipelineSampler
 
-    from .prompt_writer import PromptWriter
 
 logger = logging.getLogger(__name__)
 
@@ -153,7 +152,6 @@ def build(
     if trains and given_config.training.target_drift is None:
         _log_distilled_recipe(config, display)
     _check_training_adapter(config.model, is_user_pipeline=is_user_pipeline)
-    writer = _build_prompt_writer(config, prompts, held_out, device)
 
     # The models.
     vote_model = None
@@ -227,7 +225,6 @@ def build(
         data_fingerprint=data_fingerprint + votes_fingerprint,
         vote_model=vote_model,
         teacher=teacher,
-        writer=writer,
         cache=cache,
         accelerator=accelerator,
         offloading=offloading or nullcontext(),
@@ -323,21 +320,6 @@ def _check_training_adapter(model: ModelConfig, *, is_user_pipeline: bool) -> No
         from raftdiff.pipelines.diffusion.training_adapter import check_training_adapter
 
         check_training_adapter(model)
-
-
-def _build_prompt_writer(
-    config: RunConfig, prefixes: Sequence[Prompt], held_out: Sequence[Prompt], device: torch.device
-) -> PromptWriter | None:
-    """Build and check the prompt writer, if one is configured. Its weights are loaded on first use."""
-    if config.prompts.writer is None:
-        return None
-    from .prompt_writer import PromptWriter
-
-    writer = PromptWriter(
-        config.prompts.writer, held_out=held_out, seed=config.seed, triggers=config.triggers, device=str(device)
-    )
-    writer.check(prefixes)
-    return writer
 
 
 def _prepare_pipeline(

@@ -98,7 +98,7 @@ def check_reward_coverage(
     trained = {name: requirements[name] for name in config.trained_rewards if uses_rewards}
 
     lines = []
-    if trained and config.prompts.writer is None:  # a writer's prompts do not exist yet
+    if trained:
         for name, requirement in trained.items():
             check_any_prompt_has_reward({name: requirement}, prompts, "training prompts")
         check_each_prompt_has_reward(trained, prompts, "training prompts")

@@ -62,12 +62,14 @@ InspectFn = Callable[[ModelConfig, object], PipelineSignature | None]
 def inspect_pipeline(model: ModelConfig, pipeline: object) -> PipelineSignature | None:
     """Return the signature of a loaded `pipeline`, or else of `model.path`, or None if that cannot be read."""
     from raftdiff.pipelines.diffusion.families import get_family
+    from raftdiff.pipelines.diffusion.introspection import reject_video_pipeline
     from raftdiff.pipelines.diffusion.loading import get_pipeline_class
     from raftdiff.pipelines.diffusion.prompts.arguments import list_image_arguments, list_required_images
 
     pipeline_class = type(pipeline) if pipeline is not None else get_pipeline_class(model)
     if pipeline_class is None:
         return None
+    reject_video_pipeline(pipeline_class)  # before its weights are downloaded
     conditioning = get_family(pipeline_class).conditioning
     if conditioning == "none":
         return PipelineSignature(pipeline_class.__name__, conditioning, image_arguments=[], required_images=[])
@@ -134,9 +136,7 @@ def build_prompts(
 
     if config.evaluation.prompts and not trains:
         return [], add_triggers(load(config.evaluation.prompts), config.triggers)
-    prompts = load(config.prompts.source, require_variety=True)
-    if config.prompts.writer is None:  # otherwise they are prefixes, and the writer adds the trigger
-        prompts = add_triggers(prompts, config.triggers)
+    prompts = add_triggers(load(config.prompts.source, require_variety=True), config.triggers)
     if not config.evaluation.prompts:
         if config.evaluation.hold_out and trains_on_prompts:
             return _split_prompts(prompts)

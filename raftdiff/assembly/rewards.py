@@ -130,11 +130,9 @@ def build_reward(
         instance = reward_class(**options)
         if reward_device is not None and not _is_same_device(reward_device, torch.device(device)):
             instance.is_remote = True
-    frames = reward.frames or instance.frames
-    if instance.name != reward.reported_name or instance.frames != frames:
+    if instance.name != reward.reported_name:
         instance = copy.copy(instance)
         instance.name = reward.reported_name
-        instance.frames = frames
     return WeightedReward(reward=instance, weight=reward.weight)
 
 

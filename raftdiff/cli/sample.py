@@ -35,7 +35,8 @@ from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.prompts import is_registered_source
 from raftdiff.functional.best_of_n import check_num_candidates
 from raftdiff.pipelines.lora.apply import attach_lora
-from raftdiff.reporting.images import make_frame_strip, make_image_grid, read_input_images
+from raftdiff.reporting.images import make_image_grid, read_input_images
+from raftdiff.reward_models.outputs import get_pixels, to_pil
 from raftdiff.reward_models.requirements import check_each_prompt_has_reward, describe_coverage
 from raftdiff.runtime.memory import list_modules
 from raftdiff.runtime.terminal import Console
@@ -49,7 +50,6 @@ from .best_of_n import build_results_table, format_summary
 logger = logging.getLogger(__name__)
 
 GRID_SIDE = 128  # pixels; smaller images are enlarged in the grid
-FRAMES_PER_SECOND = 16
 
 
 def run(args: Namespace, console: Console) -> None:
@@ -200,7 +200,7 @@ def _build_config(args: Namespace, config: RunConfig) -> RunConfig:
 def write_images(
     folder: Path, samples: Sequence[Sample], records: Sequence[Mapping[str, object]], *, columns: int
 ) -> Path:
-    """Write the images (videos as animations), a metadata.jsonl with their prompts and seeds, and a grid of all.
+    """Write the images as PNG, a metadata.jsonl with their prompts and seeds, and a grid of all.
 
     Args:
         folder: the folder to write to.
@@ -218,7 +218,8 @@ def write_images(
         folder.mkdir(parents=True, exist_ok=True)
         with (folder / "metadata.jsonl").open("w", encoding="utf-8") as file:
             for index, (sample, record) in enumerate(zip(samples, records, strict=True)):
-                name = _write_image(folder / f"{index:05d}", sample)
+                name = f"{index:05d}.png"
+                to_pil(sample).save(folder / name)
                 row = {"file_name": name, "text": sample.prompt.text, "seed": sample.seed, **record}
                 file.write(json.dumps(row) + "\n")
         grid = folder / "grid.png"
@@ -228,7 +229,7 @@ def write_images(
 
 def _build_grid(samples: Sequence[Sample], columns: int) -> Image.Image:
     """Arrange a row for each prompt: its input images, if any, followed by its samples."""
-    images = [make_frame_strip(sample) for sample in samples]
+    images = [get_pixels(sample) for sample in samples]
     inputs_by_row = [read_input_images(sample) for sample in samples[::columns]]
     num_inputs = min(len(inputs) for inputs in inputs_by_row)
     cells: list[torch.Tensor] = []
@@ -237,16 +238,6 @@ def _build_grid(samples: Sequence[Sample], columns: int) -> Image.Image:
         cells.extend(images[row * columns : (row + 1) * columns])
     scale = max(1, GRID_SIDE // images[0].shape[-1])
     return make_image_grid(cells, num_inputs + columns, scale=scale)
-
-
-def _write_image(path: Path, sample: Sample) -> str:
-    """Write an image as PNG, or a video as an animated WebP, and return the file name."""
-    assert sample.image is not None
-    frames = sample.image.view(-1, *sample.image.shape[-3:]).movedim(1, -1)  # [frames, height, width, 3]
-    first, *others = [Image.fromarray(frame.numpy()) for frame in frames]
-    file = path.with_suffix(".webp" if others else ".png")
-    first.save(file, save_all=bool(others), append_images=others, duration=1000 // FRAMES_PER_SECOND, quality=90)
-    return file.name
 
 
 def write_texts(folder: Path, samples: Sequence[Sample], records: Sequence[Mapping[str, object]]) -> Path:

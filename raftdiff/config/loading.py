@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from importlib import resources
 from operator import attrgetter
@@ -31,8 +31,12 @@ MAX_REPORTED_ERRORS = 20  # in one message
 RUN_FORMAT = 3
 """The `format` in the config.yaml and given.yaml of a run. Runs of earlier formats open, but do not resume.
 
-Raise it if the recipe, the evaluation or the files of a run change their meaning, or if a setting is removed."""
+Raise it if the recipe, the evaluation or the files of a run change their meaning, or if a setting is removed whose
+default is not null."""
 REMOVED_SETTINGS = {
+    "prompts.writer": "write the prompts before the run, and give their file as prompts.source",
+    "rewards.0.frames": "video models are no longer supported",
+    "evaluation.held_out_rewards.0.frames": "video models are no longer supported",
     "sampling.draft": "sampling.rollout_steps makes training images cheaper",
     "sampling.trajectory_steps": "it is now called sampling.rollout_steps",
     "evaluation.on_reward_hacking": "a run always warns, and evaluation.early_stopping decides whether it stops early",
@@ -81,6 +85,7 @@ def load_saved_config(path: Path) -> RunConfig:
     """
     values = _read_mapping(path)
     if _pop_format(values, path) == RUN_FORMAT:
+        _drop_removed_settings(values, only_null=True)
         return fill_rounds(parse_config(values, where=str(path)))
     match values:
         case {"training": {"target_drift": _}, "evaluation": dict(evaluation)}:  # saved since 0.4.0
@@ -107,8 +112,7 @@ def load_given_config(paths: RunPaths) -> RunConfig:
     if not path.is_file():
         return load_saved_config(paths.config)
     values = _read_mapping(path)
-    if _pop_format(values, path) < RUN_FORMAT:
-        _drop_removed_settings(values)
+    _drop_removed_settings(values, only_null=_pop_format(values, path) == RUN_FORMAT)
     return parse_config(values, where=str(path))
 
 
@@ -165,14 +169,23 @@ def _drop_removed_settings(values: dict[str, Any], *, only_null: bool = False) -
         if is_plugin and key.startswith("algorithm.options."):  # it may use the same name
             continue
         *section_names, name = key.split(".")
-        section: object = values
-        for section_name in section_names:
-            section = section.get(section_name) if isinstance(section, dict) else None
-        if not isinstance(section, dict) or (only_null and section.get(name) is not None):
-            continue
-        if section.pop(name, None):
-            dropped.append(key)
+        for section in _find_sections(values, section_names):
+            if only_null and section.get(name) is not None:
+                continue
+            if section.pop(name, None):
+                dropped.append(key)
     return dropped
+
+
+def _find_sections(values: object, names: Sequence[str]) -> Iterator[dict[str, Any]]:
+    """Yield the mappings at a path of keys, in which "0" stands for every item of a list."""
+    if isinstance(values, dict) and not names:
+        yield values
+    elif isinstance(values, dict):
+        yield from _find_sections(values.get(names[0]), names[1:])
+    elif isinstance(values, list) and names and names[0] == "0":
+        for item in values:
+            yield from _find_sections(item, names[1:])
 
 
 def _read_mapping(path: Path | str) -> dict[str, Any]:
@@ -251,8 +264,9 @@ def suggest_keys(schema: type[BaseConfig], key: str, format_key: Callable[[str],
     Returns:
         A suffix for an error message, or "" if no key is similar.
     """
-    if key in REMOVED_SETTINGS:
-        return f" (it was removed: {REMOVED_SETTINGS[key]})"
+    for removed_key, remedy in REMOVED_SETTINGS.items():
+        if f"{normalize_list_indices(key)}.".startswith(f"{removed_key}."):  # also the keys of a removed section
+            return f" (it was removed: {remedy})"
     section, dot, name = normalize_list_indices(key).rpartition(".")
     prefix = section + dot
     # Both map a dotted key to its last name.
@@ -401,7 +415,6 @@ MUTABLE_SETTINGS = (
     "model.compile",
     "model.revision",  # to return to a model that has changed on the Hub; resuming compares the weights
     "adapter.triggers",  # resuming compares the prompts and captions
-    "prompts.writer.batch_size",
     "references.path",  # the folders may move; resuming compares the images
     "references.disliked",
     "algorithm.options.clip",  # a run finds out only in its first round that rounding exceeds it

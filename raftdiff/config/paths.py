@@ -22,8 +22,6 @@ PATH_SETTINGS = (
     "model.scheduler",
     "adapter.init_from",
     "prompts.source",
-    "prompts.writer.path",
-    "prompts.writer.lora",
     "references.path",
     "references.disliked",
     "algorithm.teacher",

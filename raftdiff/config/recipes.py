@@ -140,7 +140,7 @@ CONTRASTIVE: Recipe = {
     "sampling.rollout_steps": _limit_rollout_steps,  # the blur of few steps is in good and bad images, and cancels
 }
 
-# -- raft, rest, rwr. Images have a baseline, unless the run has a teacher or no sample to spare. Texts have none -----
+# -- raft, rest. Images have a baseline, unless the run has a teacher or no sample to spare. Texts have none ----------
 
 _TIES: Recipe = {"algorithm.options.keep_ties": lambda config: bool(config.algorithm.teacher)}
 _BASELINE: Recipe = CONTRASTIVE | _TIES | {"algorithm.options.baseline": True}
@@ -152,9 +152,6 @@ RAFT_WITHOUT_BASELINE = _NO_BASELINE | {"algorithm.options.keep": 1, "training.e
 _REST_EPOCHS: Recipe = {"training.epochs": lambda config: 4 if config.model.modality == "image" else 2}
 REST_WITH_BASELINE = _BASELINE | _REST_EPOCHS
 REST_WITHOUT_BASELINE = _NO_BASELINE | _REST_EPOCHS
-
-RWR_WITH_BASELINE = _BASELINE
-RWR_WITHOUT_BASELINE = _NO_BASELINE
 
 # -- dpo --------------------------------------------------------------------------------------------------------------
 
@@ -183,9 +180,9 @@ DPO_OFFLINE_IMAGES = _DPO_IMAGES | {  # a round takes all pairs, and generates n
     "sampling.rollout_steps": None,
 }
 
-# -- nft, ram (images only) -------------------------------------------------------------------------------------------
+# -- nft (images only) ------------------------------------------------------------------------------------------------
 
-FORWARD_PROCESS = CONTRASTIVE | {"training.ema_decay": 0.9}
+NFT = CONTRASTIVE | {"training.ema_decay": 0.9}
 
 # -- policy-gradient --------------------------------------------------------------------------------------------------
 

@@ -25,7 +25,6 @@ from raftdiff.core.errors import ConfigError, short_repr
 from raftdiff.core.fields import (
     BaseConfig,
     FractionBelowOne,
-    FrameSelection,
     NonNegativeFloat,
     OneOrMany,
     Options,
@@ -246,31 +245,6 @@ class AdapterConfig(BaseConfig):
     (docs/lora.md#rank-layers-and-variants)."""
 
 
-class WriterConfig(ShorthandConfig):
-    """A language model that writes the prompts of an image model (`prompts.writer`)."""
-
-    path: str = "shapes"
-    """The language model: `shapes` (the built-in toy model), a folder saved by transformers, or a hub id."""
-    revision: str | None = None
-    """Hub revision: a branch, tag or commit."""
-    dtype: AutoDtype = "auto"
-    """Data type of its weights; `auto` as in `model.dtype`."""
-    lora: PathString | None = None
-    """LoRA in peft's format to load into the model, such as `runs/prompt-writer/lora`."""
-    chat_template: bool = True
-    """Wrap each source prompt in the tokenizer's chat template as a user message, if the tokenizer has one."""
-    temperature: PositiveFloat = 1.0
-    """Sampling temperature. The logits are divided by it."""
-    top_p: PositiveFraction = 1.0
-    """Sample from the smallest set of most likely tokens that together have this probability; 1 for all tokens."""
-    max_new_tokens: PositiveInt = 64
-    """Maximum number of tokens in a prompt."""
-    stop: OneOrMany[Annotated[str, Field(min_length=1)]] = []
-    """Strings that end a prompt, which does not include them."""
-    batch_size: PositiveInt = 32
-    """Prompts generated at the same time."""
-
-
 class PromptsConfig(ShorthandConfig):
     """The training prompts (`prompts`)."""
 
@@ -283,9 +257,6 @@ class PromptsConfig(ShorthandConfig):
     per_round: AutoCount | None = AUTO
     """Maximum number of prompts in each round; `null` for all. No prompt is repeated before all have been used, and
     one whose samples [all tie](recipe.md#ties) and are not trained on skips its next three turns."""
-    writer: Annotated[WriterConfig | None, IMAGE_ONLY] = None
-    """A language model that writes a new prompt from each of these in every round
-    (docs/language-models.md#prompts-for-an-image-model). Requires `evaluation.prompts`."""
 
 
 class RewardConfig(ShorthandConfig):
@@ -298,8 +269,6 @@ class RewardConfig(ShorthandConfig):
     """Weight in the combined reward. With 0 the reward is measured and reported, but not trained on."""
     options: Options = {}
     """Arguments of the reward, such as `model: ViT-L-14-quickgelu` for `clip`."""
-    frames: FrameSelection | None = None
-    """The frames of a video to score: `first`, `middle`, `last` or a number of evenly spaced ones; 4 if absent."""
     label: str | None = None
     """Name in reports. If absent, it is `name` without any file."""
 
@@ -863,8 +832,6 @@ def _find_evaluation_conflicts(config: RunConfig) -> Iterator[str]:
         yield "evaluation.guidance_scales: a scale is listed twice; remove one"
     if evaluation.seeds_per_prompt != AUTO and 0 < (evaluation.max_final_seeds or 0) < evaluation.seeds_per_prompt:
         yield "evaluation.max_final_seeds: set it to at least evaluation.seeds_per_prompt, or to 0"
-    if config.prompts.writer and not evaluation.prompts:
-        yield "prompts.writer: the training prompts change in every round; set evaluation.prompts to evaluate on"
 
 
 def _find_modality_conflicts(config: RunConfig) -> Iterator[str]:

@@ -27,7 +27,7 @@ INCOMPATIBLE_SETTINGS: dict[TrainsOn, tuple[str, ...]] = {
     "samples": (),
     "own samples": ("algorithm.teacher", "algorithm.replay", "data"),
     "samples and data": ("algorithm.replay",),
-    "data": ("algorithm.teacher", "algorithm.replay", "prompts.writer"),
+    "data": ("algorithm.teacher", "algorithm.replay"),
     "prompts": ("algorithm.teacher", "algorithm.replay", "data"),
 }
 """The settings that are rejected for each `TrainsOn`, because they would change where its examples come from."""

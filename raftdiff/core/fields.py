@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, TypeVar
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, TypeAdapter, field_validator
 
@@ -74,8 +74,6 @@ OneOrMany = Annotated[list[_ItemT], BeforeValidator(_wrap_in_list)]
 """A list. A single value is accepted as a list of one item."""
 Options = Annotated[dict[str, object], AfterValidator(_make_serializable)]
 """Keyword arguments for other code. Their values must be serializable, because a run saves its settings."""
-FrameSelection = Literal["first", "middle", "last"] | PositiveInt
-"""The frames of a video to score: one by its name, or a number of evenly spaced frames."""
 
 
 class BaseConfig(BaseModel):

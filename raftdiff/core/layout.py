@@ -116,11 +116,6 @@ class RunPaths:
         return self.folder / "tensorboard"
 
     @property
-    def prompts(self) -> Path:
-        """The prompts of the prompt writer."""
-        return self.folder / "prompts"
-
-    @property
     def samples(self) -> Path:
         """The samples of each round."""
         return self.folder / "samples"
@@ -196,10 +191,6 @@ class RunPaths:
         numbers = [path.name.removeprefix("round-") for path in self.rounds.glob("round-*")]
         return sorted(int(number) for number in numbers if number.isdecimal())
 
-    def round_prompts(self, round: int) -> Path:
-        """Return the JSON Lines file of the prompts that were written for a round."""
-        return self.prompts / f"round-{round:04d}.jsonl"
-
     # -- what training writes, apart from the lock ----------------------------------------------------------------
 
     @property
@@ -214,7 +205,7 @@ class RunPaths:
         """The folders."""
         samples = [self.samples, self.scores, self.selections, self.input_images, self.evaluation, self.final]
         models = [self.lora, self.initial_lora, self.reward, self.rounds, self.checkpoints, self.scheduler]
-        records = [self.tensorboard, self.prompts, self.nearest_examples]
+        records = [self.tensorboard, self.nearest_examples]
         return [*samples, *models, *records]
 
 

@@ -159,12 +159,16 @@ class Registry:
         kind: what error messages call the plugins, such as "reward".
         targets: the "module:Class" of each built-in plugin, by name.
         entry_point_group: the group in which other packages register plugins. They cannot replace built-in ones.
+        removed: for each plugin that an earlier version had, what to use instead.
     """
 
-    def __init__(self, kind: str, targets: Mapping[str, str], *, entry_point_group: str) -> None:
+    def __init__(
+        self, kind: str, targets: Mapping[str, str], *, entry_point_group: str, removed: Mapping[str, str] | None = None
+    ) -> None:
         self._kind = kind
         self._targets = dict(targets)
         self._entry_point_group = entry_point_group
+        self._removed = removed or {}
 
     def names(self) -> list[str]:
         """Return the sorted names of all plugins, built in or from other packages."""
@@ -200,6 +204,8 @@ class Registry:
         if name in self._targets:  # avoids reading the entry points of all installed packages
             return self._import(name, self._targets[name])
         targets = self._find_all_targets()
+        if name not in targets and name in self._removed:
+            raise ConfigError(f"the {self._kind} {name!r} was removed: {self._removed[name]}")
         if name not in targets and name.endswith(".py"):
             raise ConfigError(f"{self._kind} {name!r}: add the name of what to take from the file, as in {name}:NAME")
         if name not in targets:
@@ -339,7 +345,6 @@ REWARDS = Registry(
         "repetition": "raftdiff.reward_models.text.rules:RepetitionReward",
         "regex": "raftdiff.reward_models.text.rules:RegexReward",
         "exact-match": "raftdiff.reward_models.text.rules:ExactMatchReward",
-        "generated-image": "raftdiff.assembly.generated_image_reward:GeneratedImageReward",
         "sentiment": "raftdiff.reward_models.text.sentiment:SentimentReward",
         "remote": "raftdiff.reward_models.remote.reward:RemoteReward",
         "judge": "raftdiff.reward_models.judges.judge:JudgeReward",
@@ -350,6 +355,7 @@ REWARDS = Registry(
         "shapes-translation": "raftdiff.shapes.rewards:ShapesTranslationReward",
     },
     entry_point_group="raftdiff.rewards",
+    removed={"generated-image": "generate and score the images in a reward function of your own (docs/extending.md)"},
 )
 ALGORITHMS = Registry(
     "algorithm",
@@ -357,15 +363,14 @@ ALGORITHMS = Registry(
         "raft": "raftdiff.algorithms.raft:Raft",
         "dpo": "raftdiff.algorithms.dpo:Dpo",
         "rest": "raftdiff.algorithms.rest:Rest",
-        "rwr": "raftdiff.algorithms.rwr:Rwr",
         "sft": "raftdiff.algorithms.sft:Sft",
         "policy-gradient": "raftdiff.algorithms.policy_gradient:PolicyGradient",
         "ppo": "raftdiff.algorithms.ppo:Ppo",
-        "nft": "raftdiff.algorithms.forward_process.nft:Nft",
-        "ram": "raftdiff.algorithms.forward_process.ram:Ram",
+        "nft": "raftdiff.algorithms.nft:Nft",
         "reward-gradient": "raftdiff.algorithms.reward_gradient:RewardGradient",
     },
     entry_point_group="raftdiff.algorithms",
+    removed={"ram": "use nft, or raft", "rwr": "use raft"},
 )
 ALGORITHM_ALIASES = dict.fromkeys(("grpo", "flow-grpo", "ddpo"), "policy-gradient")
 """Names from papers, each mapped to the registered algorithm that implements the paper with its default options."""

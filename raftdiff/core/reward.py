@@ -12,13 +12,12 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Literal
 
 import torch
 
 from .errors import ConfigError
-from .fields import FrameSelection
 from .types import Modality, Prompt, Sample
 
 DistanceMetric = Literal["rms", "cosine"]
@@ -67,8 +66,6 @@ class Reward(ABC):
     """The modality that it can score, or None for both."""
     weights_from: str | None = None
     """The source of its weights, which is recorded in checkpoints."""
-    frames: FrameSelection = 4
-    """The frames of a video to score. Each is scored as an image, and the score of the video is their mean."""
     features: Features | None = None
     """A feature extractor that measures diversity instead of pixels."""
     is_statistic: bool = False
@@ -269,25 +266,3 @@ def _to_tensor(value: Any) -> torch.Tensor:
     # Squeezed, so that a row of [B, 1] can be next to a None.
     rows = [_to_tensor(row).cpu().squeeze() for row in value]
     return torch.stack(rows) if rows else torch.empty(0)
-
-
-def split_frames(sample: Sample, frames: FrameSelection) -> list[Sample]:
-    """Split a video into samples of one frame each.
-
-    Args:
-        sample: any sample.
-        frames: `first`, `middle`, `last`, or the maximum number of evenly spaced frames.
-
-    Returns:
-        A copy of the sample for each selected frame, or `[sample]` if it is not a video.
-    """
-    if sample.image is None or sample.image.dim() == 3:
-        return [sample]
-    num_frames = len(sample.image)
-    last = num_frames - 1
-    if isinstance(frames, int):
-        indices = torch.linspace(0, last, min(frames, num_frames)).round().long().tolist()
-    else:
-        named_indices = {"first": 0, "middle": last // 2, "last": last}
-        indices = [named_indices[frames]]
-    return [replace(sample, image=sample.image[index]) for index in indices]

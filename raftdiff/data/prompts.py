@@ -273,20 +273,8 @@ def serialize_source(
     return str(file)
 
 
-def save_prompts(path: Path, prompts: Sequence[Prompt]) -> None:
-    """Write prompts as JSON lines, which `load_prompts` reads back unchanged with `verbatim=True`.
-
-    Args:
-        path: the file.
-        prompts: the prompts. Their metadata and the absolute paths of their input images become columns.
-
-    Raises:
-        StorageError: the file cannot be written.
-    """
-    write_file(path, _to_jsonl(prompts))
-
-
 def _to_jsonl(prompts: Sequence[Prompt]) -> bytes:
+    """Encode prompts as JSON lines, which `load_prompts` reads back unchanged with `verbatim=True`."""
     lines = []
     for prompt in prompts:
         row = {"prompt": prompt.content, **prompt.metadata}

@@ -12,7 +12,7 @@ DpoLoss = Literal["sigmoid", "cdpo", "ipo"]
 
 
 def weighted_loss(loss_B: torch.Tensor, weight_B: torch.Tensor) -> tuple[torch.Tensor, Metrics]:
-    """Compute `weight_B * loss_B`, the loss of RAFT, ReST and reward-weighted regression.
+    """Compute `weight_B * loss_B`, the loss of RAFT and ReST.
 
     Args:
         loss_B: the negative log-likelihood or the denoising loss of each sample, [B], with gradients.
@@ -376,34 +376,3 @@ def _self_normalized_mse(difference: torch.Tensor) -> torch.Tensor:
     """Return the mean square divided by the detached mean absolute value, [B]."""
     mean_abs_B = difference.detach().abs().flatten(1).mean(1).clamp(min=1e-5)
     return mean_square(difference) / mean_abs_B
-
-
-def adjoint_matching_loss(
-    prediction: torch.Tensor,
-    old_prediction: torch.Tensor,
-    base_prediction: torch.Tensor,
-    target: torch.Tensor,
-    advantage_B: torch.Tensor,
-    *,
-    multiplier: float,
-) -> tuple[torch.Tensor, Metrics]:
-    """Compute the loss of Reinforce Adjoint Matching (arXiv 2605.10759).
-
-        mean (f - (f_base + m A (y - f_old)))^2
-
-    Args:
-        prediction: f, the policy's prediction, [B, ...], with gradients.
-        old_prediction: f_old, the prediction of the policy that sampled, [B, ...], without gradients.
-        base_prediction: f_base, the base model's prediction, [B, ...], without gradients.
-        target: y, the pretraining target, [B, ...].
-        advantage_B: A, [B].
-        multiplier: m, the scale of the advantages.
-
-    Returns:
-        The losses [B], and the metric `moved`, the mean square of f - f_old.
-    """
-    broadcast_shape = (-1,) + (1,) * (prediction.dim() - 1)
-    weight = multiplier * advantage_B.view(broadcast_shape)
-    corrected_target = base_prediction + weight * (target - old_prediction)
-    loss_B = mean_square(prediction - corrected_target)
-    return loss_B, {"moved": mean_square(prediction.detach() - old_prediction)}

@@ -382,36 +382,6 @@ def softmax_weights(values: Sequence[float], temperature: float) -> list[float]:
     return [float(weight) for weight in weight_N]
 
 
-def split_into_pairs(weight_K: Sequence[float]) -> list[tuple[int, int, float]]:
-    """Write weights minus their mean as a sum of pairs, which each add to one sample what they take from another.
-
-    Args:
-        weight_K: the weights of K samples, highest first.
-
-    Returns:
-        Fewer than K pairs, as the index of the winner, the index of the loser, and a positive weight.
-
-    Example:
-        >>> split_into_pairs([2.5, 1.0, 0.5, 0.0])
-        [(0, 3, 1.0), (0, 2, 0.5)]
-    """
-    mean = math.fsum(weight_K) / len(weight_K)
-    excess_K = [weight - mean for weight in weight_K]
-    pairs = []
-    winner, loser = 0, len(weight_K) - 1
-    while winner < loser:
-        amount = min(excess_K[winner], -excess_K[loser])
-        if amount > 1e-9 * mean:  # more than rounding
-            pairs.append((winner, loser, amount))
-        excess_K[winner] -= amount
-        excess_K[loser] += amount
-        if excess_K[winner] <= 0:
-            winner += 1
-        else:
-            loser -= 1
-    return pairs
-
-
 def vmpo_weights(advantage_N: Sequence[float], epsilon: float) -> list[float]:
     """Compute the sample weights of V-MPO (arXiv 1909.12238).
 

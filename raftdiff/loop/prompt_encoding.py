@@ -20,8 +20,8 @@ MAX_PROMPTS = 1024  # limits the wait for the first round; they take 4 GB of dis
 def encode_prompts_ahead(session: Session, first_round: int) -> None:
     """Fill the policy's prompt cache, if its text encoders are offloaded. Each process takes a part of the prompts.
 
-    This only saves transfers. A prompt that is not in the cache later is encoded then, such as one from the prompt
-    writer or one beyond `MAX_PROMPTS`.
+    This only saves transfers. A prompt that is not in the cache later is encoded then, such as one beyond
+    `MAX_PROMPTS`.
 
     Args:
         session: the run in progress.
@@ -50,7 +50,7 @@ def _iter_prompts(run: Run, first_round: int) -> Iterator[Prompt]:
     config = run.config
     yield from run.held_out
     yield from (job.prompt for job in make_jobs_without_trigger(config, run.held_out))
-    if run.algorithm.trains_on != "data" and run.writer is None:
+    if run.algorithm.trains_on != "data":
         rounds = iter_round_prompts(run.prompts, per_round=config.prompts.per_round, seed=config.seed)
         end = min(config.rounds, first_round - 1 + MAX_PROMPTS)  # a run with a budget may have any number of rounds
         for prompts in itertools.islice(rounds, first_round - 1, end):

@@ -8,7 +8,6 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Protocol
 
 from accelerate import Accelerator
 
@@ -40,21 +39,6 @@ from .evaluation.evaluate import load_base_samples
 from .generation import make_held_out_jobs
 
 MAX_REPORT_TIME_FRACTION = 0.05  # of a run's time; the report covers all rounds, so it takes longer after each
-
-
-class Writer(Protocol):
-    """A generator of the prompts of each round."""
-
-    def __call__(self, prefixes: Sequence[Prompt], *, round: int) -> list[Prompt]:
-        """Write the prompts of a round. They depend only on the prefixes and the round.
-
-        Returns:
-            Distinct prompts, at most one for each prefix.
-
-        Raises:
-            DataError: no prompt was written.
-        """
-        ...
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -89,8 +73,6 @@ class Run:
     """The folder of the preference model that was fitted to the run's votes. The run keeps a copy."""
     teacher: Sampler | None = None
     """A model that generates the samples instead of the policy."""
-    writer: Writer | None = None
-    """A generator of the prompts of each round; `prompts` are then prompt prefixes."""
     cache: Cache | None = None
     """The cache in which runs share the base model's evaluation images."""
     accelerator: Accelerator = field(default_factory=Accelerator)

@@ -7,7 +7,6 @@ from functools import partial
 
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import Phase, Prompt, Sample
-from raftdiff.data.prompts import load_prompts, save_prompts
 from raftdiff.functional.seeds import choose_round_prompts
 from raftdiff.storage.files import RESTORE_HINT
 from raftdiff.verdict.validity import check_finite
@@ -17,26 +16,11 @@ from .run import Session
 
 
 def choose_prompts(session: Session, round: int, tied_ids: Sequence[Sequence[str]]) -> list[Prompt]:
-    """Choose the prompts of a round. All processes must call this.
-
-    Those of a prompt writer are read from the run folder. `tied_ids` has the `RoundReport.tied_prompts` of each
-    finished round, from round 1.
-    """
-    run = session.run
-    config = run.config
-    prompts = choose_round_prompts(
-        run.prompts, round=round - 1, per_round=config.prompts.per_round, seed=config.seed, tied_ids=tied_ids
+    """Choose the prompts of a round. `tied_ids` has the `RoundReport.tied_prompts` of each finished round, from 1."""
+    config = session.config
+    return choose_round_prompts(
+        session.run.prompts, round=round - 1, per_round=config.prompts.per_round, seed=config.seed, tied_ids=tied_ids
     )
-    if run.writer is None:
-        return prompts
-    path = session.paths.round_prompts(round)
-    with session.stage(round, "write", len(prompts)):
-        if session.is_main and not path.exists():
-            save_prompts(path, run.writer(prompts, round=round))
-        session.wait_for_everyone()
-    run.display.advance(len(prompts))
-    image_arguments = {name for prompt in prompts for name in prompt.input_images}
-    return load_prompts(path, image_arguments=image_arguments, verbatim=True)
 
 
 def sample_round(session: Session, phase: Phase, prompts: Sequence[Prompt]) -> list[Sample]:

@@ -85,8 +85,6 @@ def format_plan_details(plan: Plan) -> list[str]:
         num_more = count_full_size_samples(config, plan.held_out, -1) - count_full_size_samples(config, plan.held_out)
         if num_more:
             lines.append(f"if a gain is not clear at the full size, that takes up to {num_more:,} more images")
-    if config.prompts.writer:
-        lines.append("write: prompts that a language model writes; their tokens do not count as passes")
     if plan.stop_reason:
         lines.append(f"the run ends after {len(plan.rounds) - 1} of {config.rounds} rounds: {plan.stop_reason}")
     if not any(round_plan.report.selected for round_plan in plan.rounds):

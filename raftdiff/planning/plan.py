@@ -307,8 +307,6 @@ class Plan:
         phase = algorithm.phase(number, [round_plan.report for round_plan in earlier])
 
         work: dict[str, StageWork] = {}
-        if config.prompts.writer and not phase.improve:
-            work["write"] = StageWork(images=self.prompts_per_round)
         if algorithm.samples and not phase.improve:
             work["sample"] = self._count_work("sample", self._samples_per_round)
             num_scored = self._samples_per_round

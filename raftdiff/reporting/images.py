@@ -12,7 +12,6 @@ from functools import lru_cache
 import torch
 from PIL import Image, ImageOps
 
-from raftdiff.core.reward import split_frames
 from raftdiff.core.types import Prompt, Sample, SampleLocation
 from raftdiff.data.images import to_tensor
 from raftdiff.data.input_images import list_input_images, open_input_image
@@ -22,7 +21,6 @@ from raftdiff.storage.sample_shards import read_tensors
 SMALL_SIDE = 128  # images up to this size are embedded as PNG and upscaled without smoothing
 MAX_SIDE = 512  # larger images are scaled down to this size
 MAX_GRID_SIDE = 2048  # pixels: the longer side of `make_pair_grid`
-NUM_VIDEO_FRAMES = 4  # evenly spaced
 MAX_CACHED_VIEWS = 256  # several reports' worth, of about 50 kB each
 
 
@@ -51,17 +49,6 @@ def make_image_grid(images: Sequence[torch.Tensor], columns: int, *, scale: int 
 
 def _to_pil(image: torch.Tensor) -> Image.Image:
     return Image.merge("RGB", [Image.fromarray(channel) for channel in image.numpy()])
-
-
-def make_frame_strip(sample: Sample) -> torch.Tensor:
-    """Convert an image or video sample to one image.
-
-    Returns:
-        The image, or up to `NUM_VIDEO_FRAMES` frames side by side, uint8 [3, H, frames * W].
-    """
-    return torch.cat(
-        [frame.image for frame in split_frames(sample, NUM_VIDEO_FRAMES) if frame.image is not None], dim=-1
-    )
 
 
 def read_input_images(sample: Sample) -> list[torch.Tensor]:
@@ -97,7 +84,8 @@ def make_thumbnail(sample: Sample) -> Image.Image:
         An RGB image of at most `MAX_SIDE` pixels on each side.
     """
     [sample] = read_tensors([sample])
-    image = _to_pil(make_frame_strip(sample))
+    assert sample.image is not None
+    image = _to_pil(sample.image)
     image.thumbnail((MAX_SIDE, MAX_SIDE), reducing_gap=1.0)  # averaging blocks of pixels is five times as fast
     return image
 
@@ -179,7 +167,7 @@ def make_pair_grid(pairs: Sequence[tuple[Sample, Sample]]) -> Image.Image:
     """Arrange pairs of images in a grid, one column for each pair.
 
     Args:
-        pairs: at least one `(before, after)` pair of image or video samples.
+        pairs: at least one `(before, after)` pair of image samples.
 
     Returns:
         An image with rows for the input images, if any, then for before and after, at most `MAX_GRID_SIDE` pixels on
@@ -193,7 +181,7 @@ def make_pair_grid(pairs: Sequence[tuple[Sample, Sample]]) -> Image.Image:
         images.extend(row)
     for sample in (*base_samples, *aligned_samples):
         if sample.image is not None:
-            images.append(make_frame_strip(sample))
+            images.append(sample.image)
     width = images[-1].shape[-1]
     grid = make_image_grid(images, len(pairs), scale=max(1, SMALL_SIDE // width))
     grid.thumbnail((MAX_GRID_SIDE, MAX_GRID_SIDE))

@@ -19,7 +19,6 @@ RUN_STAGES = {
     "export": "writing the LoRA and the report",
 }
 ROUND_STAGES = {
-    "write": "writing prompts",
     "sample": "generating",
     "score": "scoring",
     "log-ratio": "comparing with the base model",

@@ -20,17 +20,16 @@ UP_FILTER = 2  # a row is stored as its difference from the row above
 
 
 def to_png(image: torch.Tensor) -> bytes:
-    """Encode an image or a video as PNG.
+    """Encode an image as PNG.
 
     Pillow tries five filters on each row, and cannot be told to use one. With one, encoding takes a third of the time
     and decoding half, and the file is about as small.
 
     Args:
-        image: uint8 [3, height, width], or [frames, 3, height, width], on the CPU. Frames are stacked vertically.
+        image: uint8 [3, height, width], on the CPU.
     """
     width = image.shape[-1]
-    channels = np.moveaxis(image.numpy(), -3, 0)
-    rows = np.stack(list(channels), axis=-1).reshape(-1, 3 * width)
+    rows = np.stack(list(image.numpy()), axis=-1).reshape(-1, 3 * width)
     filtered = np.empty((len(rows), 1 + 3 * width), np.uint8)
     filtered[:, 0] = UP_FILTER
     filtered[0, 1:] = rows[0]
@@ -51,11 +50,11 @@ def from_png(data: bytes, shape: Sequence[int]) -> torch.Tensor:
     Returns:
         A uint8 tensor of that shape.
     """
-    with PngImageFile(io.BytesIO(data)) as image:  # Image.open rejects long videos as decompression bombs
+    with PngImageFile(io.BytesIO(data)) as image:
         rows = np.asarray(image)
-    *frames, _, height, width = shape
+    _, height, width = shape
     # NumPy transposes, because torch would start a pool of threads in each thread that decodes.
-    return torch.from_numpy(np.moveaxis(rows.reshape(*frames, height, width, 3), -1, -3).copy())
+    return torch.from_numpy(rows.reshape(height, width, 3).transpose(2, 0, 1).copy())
 
 
 def read_image_bytes(image: InputImage) -> bytes:

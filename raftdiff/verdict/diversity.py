@@ -14,7 +14,7 @@ import torch
 from scipy.spatial.distance import pdist
 from torch.nn.functional import adaptive_avg_pool2d
 
-from raftdiff.core.reward import DistanceMetric, Features, split_frames
+from raftdiff.core.reward import DistanceMetric, Features
 from raftdiff.core.types import Prompt, Sample
 
 THUMBNAIL_SIZE = 32  # height and width at which pixels are compared
@@ -185,7 +185,7 @@ def compute_diversity(samples: Sequence[Sample], features: Features | None = Non
 
     Args:
         samples: the samples of the prompt. Invalid ones are ignored.
-        features: the feature extractor, if any. It gets the middle frame of a video.
+        features: the feature extractor, if any.
 
     Returns:
         The mean pairwise distance of the features. Without `features`, `distinct_2` for texts, and for images the mean
@@ -195,10 +195,7 @@ def compute_diversity(samples: Sequence[Sample], features: Features | None = Non
     if len(valid) < 2:
         return math.nan
     if features is not None:
-        frames: list[Sample] = []
-        for sample in valid:
-            frames.extend(split_frames(sample, "middle"))
-        return pairwise_distance(features(frames), features.metric)
+        return pairwise_distance(features(valid), features.metric)
     if any(sample.image is None for sample in valid):
         return distinct_2([sample.text or "" for sample in valid])
     return pairwise_distance(compute_pixel_features(valid), "rms")

@@ -1,8 +1,7 @@
-"""What RAFT, ReST and reward-weighted regression share: ties teach nothing, and images have a baseline."""
+"""What RAFT and ReST share: ties teach nothing, and images have a baseline."""
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -13,7 +12,7 @@ from raftdiff.assembly.resolve import resolve
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import USER_DATA_PREFIX, Example, Group, Phase, Prompt, Sample, ScoredSample
-from support.algorithms import make_raft, make_rest, make_rwr
+from support.algorithms import make_raft, make_rest
 
 
 def make_group(text: str, *rewards: float) -> Group:
@@ -50,10 +49,6 @@ def test_rare_reward_selects_only_the_sample_that_beats_its_prompt(algorithm):
     assert list_ids(select(algorithm, RARE_REWARD)) == ["one-2"]
 
 
-def test_rwr_skips_prompts_with_equal_rewards():
-    assert {example.sample.prompt.text for example in select(make_rwr(), RARE_REWARD)} == {"one"}
-
-
 def test_single_samples_are_compared_across_prompts():
     groups = [make_group("a", 0), make_group("b", 1), make_group("c", 0)]
     assert list_ids(select(make_raft(selection="global"), groups)) == ["b-0"]
@@ -79,16 +74,7 @@ def test_rest_trains_on_the_users_examples_without_a_loser():
     assert list_ids(examples) == ["a-1 > a-2", "data-a-0"]
 
 
-def test_pairs_of_rwr_sum_to_its_weights_minus_their_mean():
-    group = make_group("a", 0.3, -1.2, 2.0, 0.1, 0.9, -0.4)
-    total: Counter[str] = Counter()
-    for example in select(make_rwr(baseline=True), [group]):
-        winner, loser = example.samples
-        total.update({winner.id: example.weight, loser.id: -example.weight})
-    assert total == pytest.approx({example.sample.id: example.weight - 1 for example in select(make_rwr(), [group])})
-
-
-@pytest.mark.parametrize("name", ["raft", "rest", "rwr"])
+@pytest.mark.parametrize("name", ["raft", "rest"])
 @pytest.mark.parametrize(
     ("modality", "settings", "baseline", "keep_ties"),
     [

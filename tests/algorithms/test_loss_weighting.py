@@ -21,7 +21,7 @@ from support.tiny_runs import make_tiny_pipeline
 SD_SCHEDULE = {"beta_start": 0.00085, "beta_end": 0.012, "beta_schedule": "scaled_linear"}
 ALPHA_BAR_T = DDPMScheduler(**SD_SCHEDULE).alphas_cumprod
 TIMESTEP_B = torch.tensor([300, 990])
-COMPARING_ALGORITHMS = ["raft", "rest", "rwr", "dpo", "nft", "ram"]
+COMPARING_ALGORITHMS = ["raft", "rest", "dpo", "nft"]
 
 
 def get_scales(timestep_B: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:

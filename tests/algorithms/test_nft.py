@@ -11,7 +11,7 @@ import pytest
 import torch
 from diffusers import FlowMatchEulerDiscreteScheduler
 
-from raftdiff.algorithms.forward_process.nft import Nft
+from raftdiff.algorithms.nft import Nft
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.errors import ConfigError

@@ -9,20 +9,18 @@ from typing import Any, get_args
 import pytest
 from pydantic.dataclasses import dataclass
 
-from raftdiff.algorithms.rwr import Rwr
+from raftdiff.algorithms.nft import Nft
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import INCOMPATIBLE_SETTINGS, Algorithm, TrainsOn
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import ALGORITHMS
 
-WITH_EMA = ("nft", "ram")  # they need a moving average
-
 
 def build_from_settings(name: str, options: dict[str, Any] | None = None, **settings: Any) -> Algorithm:
     """The algorithm for a run with these settings."""
     settings["algorithm"] = {"name": name, "options": options or {}} | settings.get("algorithm", {})
-    if name in WITH_EMA:
+    if name == "nft":  # it needs a moving average
         settings.setdefault("training", {"ema_decay": 0.9})
     return build_algorithm(RunConfig.model_validate(settings))
 
@@ -63,10 +61,8 @@ def test_nan_option_is_rejected(name: str):
         ("rest", {"thresholds": [70, 90]}, "Input should be less than or equal to 1, found 70"),
         ("rest", {"thresholds": [0.7, 0.7]}, "increasing"),
         ("rest", {"thresholds": [0.9, 1.0], "rule": "global"}, "no scaled reward is above 1"),
-        ("rwr", {"min_weight": 1.1}, "option 'min_weight': Input should be less than or equal to 1"),
         ("policy-gradient", {"form": "divergence", "kl_weight": 0.1}, "kl_weight must be 0 with form: divergence"),
         ("ppo", {"gamma": 1.1}, "option 'gamma': Input should be less than or equal to 1"),
-        ("ram", {"multiplier": 0}, "option 'multiplier': Input should be greater than 0"),
         ("reward-gradient", {"last_steps": 0}, "option 'last_steps': Input should be greater than or equal to 1"),
     ],
 )
@@ -75,9 +71,7 @@ def test_invalid_options_are_rejected(name: str, options: dict[str, Any], words:
     assert words in get_error_message(name, options, **settings)
 
 
-@pytest.mark.parametrize(
-    ("name", "fewest"), [("dpo", 2), ("rest", 2), ("rwr", 2), ("policy-gradient", 2), ("nft", 2), ("ram", 2)]
-)
+@pytest.mark.parametrize(("name", "fewest"), [("dpo", 2), ("rest", 2), ("policy-gradient", 2), ("nft", 2)])
 def test_group_algorithms_require_several_samples(name: str, fewest: int):
     words = f"set sampling.samples_per_prompt >= {fewest}"
     assert words in get_error_message(name, sampling={"samples_per_prompt": fewest - 1})
@@ -99,7 +93,6 @@ def test_extra_training_data_settings_are_rejected(name: str, options: dict[str,
         "algorithm.teacher": {"algorithm": {"teacher": "other"}},
         "algorithm.replay": {"algorithm": {"replay": 0.5}},
         "data": {"data": {"path": "x"}},
-        "prompts.writer": {"prompts": {"writer": {}}, "evaluation": {"prompts": ["a red circle"]}},
     }
     for key, settings in given.items():
         if key in exc_info:
@@ -118,7 +111,7 @@ def test_offline_algorithms_require_data():
 
 
 @dataclass(frozen=True, kw_only=True)
-class WithMargin(Rwr):
+class WithMargin(Nft):
     margin: float
 
 

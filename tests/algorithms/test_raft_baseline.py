@@ -150,7 +150,7 @@ def test_better_half_is_kept_by_default(sampling, keep):
     assert build_algorithm(RunConfig(sampling=sampling)).keep == keep
 
 
-@pytest.mark.parametrize("algorithm", ["raft", "rest", "rwr", "dpo", "nft", "ram"])
+@pytest.mark.parametrize("algorithm", ["raft", "rest", "dpo", "nft"])
 @pytest.mark.parametrize(("steps", "timesteps"), [(1, "sampler"), (8, "sampler"), (20, "balanced")])
 def test_few_step_model_trains_at_its_own_timesteps(algorithm, steps, timesteps):
     config = resolve(RunConfig(algorithm=algorithm, sampling={"num_inference_steps": steps}))
@@ -174,7 +174,6 @@ def test_recipe_fills_only_the_settings_that_are_left_open():
     ("algorithm", "guidance_scale", "warns"),
     [
         ({"options": {"baseline": False}}, 5.0, True),
-        ({"name": "rwr"}, 5.0, True),
         ({"name": "rest"}, 5.0, True),
         ({"name": "rest"}, 1.5, False),
         ({"options": {"baseline": True}}, 5.0, False),
@@ -200,7 +199,7 @@ def test_any_algorithm_that_imitates_guided_samples_warns(tmp_path, caplog):
     assert "without a baseline" in caplog.text
 
 
-@pytest.mark.parametrize("name", ["raft", "rest", "rwr", "dpo", "nft", "ram", "policy-gradient", "reward-gradient"])
+@pytest.mark.parametrize("name", ["raft", "rest", "dpo", "nft", "policy-gradient", "reward-gradient"])
 def test_no_default_imitates_images(name):
     assert not build_algorithm(RunConfig(algorithm=name)).imitates_samples
 

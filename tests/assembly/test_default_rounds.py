@@ -33,7 +33,7 @@ def number_prompts(count: int) -> list[str]:
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
-        *(({"algorithm": name}, SMALL) for name in ("raft", "rwr", "dpo", "nft", "ram")),
+        *(({"algorithm": name}, SMALL) for name in ("raft", "dpo", "nft")),
         *(({"algorithm": name}, LARGE) for name in ("rest", "policy-gradient", "reward-gradient", "sft")),
         *(({"algorithm": name, "model": {"modality": "text"}}, LARGE) for name in ("raft", "dpo", "ppo")),
         ({"algorithm": "sft", "references": "images"}, LARGE),

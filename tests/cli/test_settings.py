@@ -48,20 +48,20 @@ def test_model_override_resets_model_specific_settings(write_run_config):
 
 
 def test_overrides_create_missing_sections(write_run_config):
-    writer = ("--prompts.writer.path", "shapes", "--prompts.writer.max-new-tokens=7")
+    full_size = ("--evaluation.full-size.height", "64", "--evaluation.full-size.width=48")
     shown = run_cli(
         "show-config",
         write_run_config(),
         "--data.path=mine",
         "--data.mix-ratio",
         "0.5",
-        *writer,
+        *full_size,
         "--evaluation.prompts",
         "a",
     )
     config = parse_config(yaml.safe_load(shown.out), where="")
     assert config.data is not None and (config.data.path, config.data.mix_ratio) == ("mine", 0.5)
-    assert config.prompts.writer is not None and config.prompts.writer.max_new_tokens == 7
+    assert config.evaluation.full_size is not None and config.evaluation.full_size.width == 48
     over = run_cli("show-config", write_run_config(data={"path": "theirs"}), "--data.mix-ratio", "0.5")
     assert yaml.safe_load(over.out)["data"] == {
         "path": "theirs",

@@ -252,8 +252,8 @@ def test_path_settings_expand_tilde(tmp_path, monkeypatch):
 
     def configs(x: str) -> list[RunConfig]:
         model = {"vae": x, "scheduler": x, "text_encoders": {"text_encoder": x}, "loras": x, "embeddings": x}
-        written = {"prompts": {"writer": {"lora": x}}, "evaluation": {"prompts": ["~a cat~"]}}
-        image = {"model": model, "adapter": {"init_from": x}, "rewards": {"from": "~/weights.yaml"}, **written}
+        prompts = {"evaluation": {"prompts": ["~a cat~"]}}
+        image = {"model": model, "adapter": {"init_from": x}, "rewards": {"from": "~/weights.yaml"}, **prompts}
         vllm = {"model": "m", "base_url": "http://localhost/v1", "adapter_folder": x}
         text = {"model": {"modality": "text"}, "sampling": {"vllm": vllm}}
         return [parse_config(values, where="") for values in (image, text)]

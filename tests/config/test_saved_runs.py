@@ -19,6 +19,7 @@ from raftdiff.config.loading import (
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.layout import RunPaths
+from support.cli import run_cli_failing
 
 SAVED_BY_0_4 = Path(__file__).with_name("saved-0.4.0.yaml")  # the resolved defaults, as that version wrote them
 DRAFT = {"steps": 1, "keep": 2}
@@ -72,7 +73,7 @@ def test_run_of_0_4_without_trigger_is_not_asked_again(tmp_path):
     assert load_saved_config(path).adapter.triggers == []
 
 
-@pytest.mark.parametrize("algorithm", ["raft", "nft", "ram"])
+@pytest.mark.parametrize("algorithm", ["raft", "nft"])
 def test_algorithms_of_0_4_lose_their_norm_weight(tmp_path, algorithm):
     path = write_0_4(tmp_path, {"algorithm": {"name": algorithm, "options": {"norm_weight": 0.0}}})
     assert "norm_weight" not in resolve(load_saved_config(path)).algorithm.options
@@ -102,3 +103,43 @@ def test_removed_setting_in_a_users_file_is_explained(tmp_path, key):
 def test_removed_setting_that_is_null_is_ignored(tmp_path):
     (tmp_path / "run.yaml").write_text(change("rounds: 9", {"sampling.draft": None}))
     assert load_config(tmp_path / "run.yaml") == RunConfig(rounds=9)
+
+
+def test_run_of_this_format_opens_with_removed_settings_that_are_null(tmp_path):
+    settings = {"rewards": ["jpeg", "clip"], "evaluation": {"held_out_rewards": ["aesthetic"]}}
+    config = resolve(RunConfig.model_validate(settings))
+    values = yaml.safe_load(dump_saved_config(config))
+    values["prompts"]["writer"] = None
+    for reward in (*values["rewards"], *values["evaluation"]["held_out_rewards"]):
+        reward["frames"] = None
+    paths = RunPaths(tmp_path)
+    for path in (paths.config, paths.given_config):
+        path.write_text(yaml.safe_dump(values))
+    assert load_saved_config(paths.config) == config
+    assert load_given_config(paths) == config
+    assert load_config(paths.config) == config
+
+
+def test_run_with_a_prompt_writer_does_not_resume_on_its_prefixes(tmp_path):
+    path = RunPaths(tmp_path).config
+    path.write_text(change(dump_saved_config(RunConfig()), {"prompts.writer": {"path": "shapes"}}))
+    with pytest.raises(ConfigError, match="'prompts.writer' .it was removed"):
+        load_saved_config(path)
+
+
+@pytest.mark.parametrize(
+    ("argument", "name"),
+    [
+        ("--algorithm=ram", "ram"),
+        ("--algorithm=rwr", "rwr"),
+        ("--rewards=[generated-image]", "generated-image"),
+        ("--rewards=[jpeg, {name: clip, frames: 8}]", "rewards.1.frames"),
+        ("--evaluation.held_out_rewards=[{name: clip, frames: last}]", "held_out_rewards.0.frames"),
+        ("--prompts.writer=shapes", "prompts.writer"),
+        ("--prompts.writer.max-new-tokens=7", "prompts.writer"),
+    ],
+)
+def test_removed_feature_is_explained(tmp_path, argument, name):
+    line = run_cli_failing("train", "--preset", "demo", "--output", tmp_path, argument)
+    assert name in line
+    assert "was removed" in line

@@ -14,7 +14,7 @@ from pyarrow import parquet
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.input_images import parse_input_images, read_input_image, store_input_image
-from raftdiff.data.prompts import load_prompts, save_prompts, serialize_source
+from raftdiff.data.prompts import load_prompts, serialize_source
 from raftdiff.storage.samples import SampleStore
 
 
@@ -81,8 +81,7 @@ def test_run_folder_stores_input_images(photos, tmp_path):
     [one, other] = SampleStore(tmp_path / "run").list_samples(1)
     assert one.prompt == prompts[0] and one.prompt.id == prompts[0].id and one.prompt is other.prompt
     assert read_colors([one.prompt]) == [{"image": [RED]}]
-    save_prompts(tmp_path / "again.jsonl", [one.prompt])
-    assert load_prompts(tmp_path / "again.jsonl", image_arguments=["image"]) == [one.prompt]
+    assert load_prompts(serialize_source([one.prompt]), image_arguments=["image"]) == [one.prompt]
 
 
 def test_input_image_size_and_colors_match_viewer(tmp_path):

@@ -16,7 +16,7 @@ from PIL import ExifTags, Image, ImageCms
 from raftdiff import Sample, SampleStore
 from raftdiff.config.schema import DataConfig
 from raftdiff.data.images import decode_image, to_tensor
-from raftdiff.data.prompts import load_prompts, save_prompts
+from raftdiff.data.prompts import load_prompts, serialize_source
 from raftdiff.data.user_data import count_images, load_images, load_texts, read_folder
 from support.fuzzing import (
     TEXTS,
@@ -68,8 +68,7 @@ def check_prompt_file(name: str, content: bytes) -> None:
             return
 
         # Compare by repr, because NaN differs from itself.
-        save_prompts(folder / "saved.jsonl", prompts)
-        assert repr(load_prompts(folder / "saved.jsonl", verbatim=True)) == repr(prompts)
+        assert repr(load_prompts(serialize_source(prompts), verbatim=True)) == repr(prompts)
 
         samples = [Sample(id=str(index), prompt=prompt, seed=0, text="x") for index, prompt in enumerate(prompts)]
         store = SampleStore(folder / "run")

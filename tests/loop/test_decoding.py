@@ -198,7 +198,7 @@ def test_view_is_reused_until_its_file_changes(tmp_path, decodings):
     assert view_sample(store.list_samples(1)[0]) != first
 
 
-@pytest.mark.parametrize("shape", [(3, 1, 1), (3, 5, 7), (2, 3, 4, 6)])
+@pytest.mark.parametrize("shape", [(3, 1, 1), (3, 5, 7)])
 def test_stored_png_is_valid_and_lossless(shape):
     image = torch.randint(256, shape, dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
     data = to_png(image)

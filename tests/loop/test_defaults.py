@@ -75,7 +75,7 @@ def test_raft_improves_each_toy_model(tmp_path, model):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("algorithm", ["dpo", "rest", "rwr"])
+@pytest.mark.parametrize("algorithm", ["dpo", "rest"])
 def test_defaults_improve_the_toy_model_at_guidance_5(tmp_path, algorithm):
     result = train(tmp_path, "guidance-5", algorithm, rounds=2, sampling={"num_inference_steps": 10})
     assert result.aligned[0].gains["reward"].low > 0.3

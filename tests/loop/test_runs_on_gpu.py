@@ -44,7 +44,6 @@ pytestmark = NEEDS_GPU
 IMAGE_SETTINGS: dict[str, dict[str, Any]] = {
     "raft": {"algorithm": {"options": {"kl_weight": 0.1}}},
     "nft": {"training": {"ema_decay": 0.9}},
-    "ram": {"training": {"ema_decay": 0.9}},
     "policy-gradient": POLICY_GRADIENT,
 }
 """What some algorithms need beside the settings that all have."""

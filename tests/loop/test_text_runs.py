@@ -285,7 +285,7 @@ def test_compare_uses_equal_token_budget(tmp_path):
             # So few texts often all score 0, and a run that selects nothing ends before its budget.
             "methods": {
                 "raft": {"algorithm": {"name": "raft", "options": {"keep_ties": True}}},
-                "rwr": {"algorithm": {"name": "rwr", "options": {"keep_ties": True}}},
+                "rest": {"algorithm": {"name": "rest", "options": {"keep_ties": True}}},
             },
         }
     )

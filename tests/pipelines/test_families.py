@@ -21,7 +21,7 @@ from raftdiff.assembly.build import build
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Policy
 from raftdiff.core.types import Prompt, TrainingNoise
-from raftdiff.data.prompts import save_prompts
+from raftdiff.data.prompts import serialize_source
 from raftdiff.functional.losses import dpo_loss
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.guidance import GuidanceArgument
@@ -407,12 +407,11 @@ def test_trajectory_replay_reproduces_log_probs(family, policy):
 def test_raft_caches_prompts_and_exports_matching_lora(family, stock_pipeline, tmp_path: Path):
     pipeline = make_pipeline(family)
     encoded = [count_encoded_rows(m) for n, m in pipeline.components.items() if n.startswith("text_encoder") and m]
-    save_prompts(tmp_path / "prompts.jsonl", make_prompts(family))
     call = dict(CALLS[family])
     config = make_tiny_config(
         tmp_path,
         model={name: call.pop(name) for name in ("height", "width")} | {"call_kwargs": call},
-        prompts={"source": str(tmp_path / "prompts.jsonl")},
+        prompts={"source": serialize_source(make_prompts(family))},
         training={"steps": 1, "learning_rate": 0.3},
         evaluation={"every": 2},
     )

@@ -5,10 +5,14 @@ from __future__ import annotations
 import diffusers
 import pytest
 
+from raftdiff.assembly.best_of_n import best_of
 from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.diffusion import label_pipelines
 from raftdiff.pipelines.diffusion.families import FAMILIES, Family, get_family
+from raftdiff.pipelines.diffusion.introspection import check_pipeline
+from support.cli import run_cli_failing
 from support.families import make_pipeline, make_policy
+from support.tiny_runs import redness
 
 
 class CommunityPipeline:
@@ -29,8 +33,7 @@ def test_row_applies_to_existing_pipeline_and_its_subclasses(name: str):
     ("components", "expected"),
     [
         ({}, Family()),
-        ({"transformer_2": None}, Family()),
-        ({"video_processor": object()}, Family(is_video=True)),
+        ({"unconditional_transformer": None}, Family()),
         ({"vae": None}, Family(needs_denormalizing=True)),
         ({"movq": object()}, Family(vae_alias="movq", needs_denormalizing=True)),
         ({"upcast_vae": object()}, Family(upcasts_vae=True)),
@@ -41,10 +44,10 @@ def test_quirks_are_detected_without_row(components: dict[str, object], expected
 
 
 def test_row_overrides_detection_and_rows_of_base_classes(monkeypatch):
-    monkeypatch.setitem(FAMILIES, "CommunityPipeline", {"is_video": False, "kohya_format": "sd"})
+    monkeypatch.setitem(FAMILIES, "CommunityPipeline", {"has_watermark": False, "kohya_format": "sd"})
     monkeypatch.setitem(FAMILIES, "Subclass", {"kohya_format": "flux"})
-    pipeline = type("Subclass", (CommunityPipeline,), {})(video_processor=object())
-    assert get_family(pipeline) == Family(is_video=False, kohya_format="flux")
+    pipeline = type("Subclass", (CommunityPipeline,), {})(watermark=object())
+    assert get_family(pipeline) == Family(has_watermark=False, kohya_format="flux")
 
 
 def test_new_row_sets_lora_targets_and_call_arguments(monkeypatch):
@@ -60,3 +63,18 @@ def test_new_row_rejects_pipeline(monkeypatch):
     monkeypatch.setitem(FAMILIES, "StableDiffusionPipeline", {"unsupported_reason": "is too old"})
     with pytest.raises(ConfigError, match="StableDiffusionPipeline is too old"):
         make_policy("sd-eps", pipeline)
+
+
+@pytest.mark.parametrize("name", ["WanPipeline", "LattePipeline", "WanVideoToVideoPipeline"])
+def test_video_pipeline_is_rejected(name: str):
+    pipeline = object.__new__(getattr(diffusers, name))
+    with pytest.raises(ConfigError, match=f"{name} generates videos"):
+        check_pipeline(pipeline)
+    with pytest.raises(ConfigError, match=f"{name} generates videos"):
+        best_of(pipeline, redness, n=2)
+
+
+def test_video_model_is_rejected_before_its_weights_are_read(tmp_path):
+    (tmp_path / "model_index.json").write_text('{"_class_name": "WanPipeline"}')
+    line = run_cli_failing("train", "--model", tmp_path, "--rewards", "jpeg", "--output", tmp_path / "runs")
+    assert "WanPipeline generates videos" in line

@@ -11,7 +11,7 @@ from diffusers import StableDiffusionInpaintPipeline
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.types import InputImage, Prompt
 from raftdiff.data.input_images import read_input_image, store_input_image
-from raftdiff.data.prompts import save_prompts
+from raftdiff.data.prompts import serialize_source
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from support.data import write_preferences
@@ -100,12 +100,11 @@ def test_dpo_trains_on_pairs_of_edits(tmp_path):
     data = write_preferences(tmp_path / "data")
     rows = [json.loads(line) | {"image": "blue.png"} for line in (data / "metadata.jsonl").read_text().splitlines()]
     (data / "metadata.jsonl").write_text("\n".join(map(json.dumps, rows)))
-    save_prompts(tmp_path / "prompts.jsonl", make_prompts("instruct-pix2pix"))
     config = make_tiny_config(
         tmp_path,
         algorithm={"name": "dpo", "options": {"source": "offline", "beta": 100.0}},
         data={"path": str(data)},
-        prompts={"source": str(tmp_path / "prompts.jsonl")},
+        prompts={"source": serialize_source(make_prompts("instruct-pix2pix"))},
         training={"steps": 8, "learning_rate": 0.01, "batch_size": 4},
     )
     run = make_pipeline_run(config, pipeline=make_pipeline("instruct-pix2pix"))

@@ -107,8 +107,8 @@ def test_load_snippet_works_with_stock_pipeline(model, tmp_path):
 
 
 ALGORITHMS: dict[str, dict[str, Any]] = {
-    **{name: {"algorithm": {"name": name}} for name in ("raft", "rest", "rwr", "dpo", "reward-gradient")},
-    **{name: {"algorithm": {"name": name}, "training": {"ema_decay": 0.5}} for name in ("ram", "nft")},
+    **{name: {"algorithm": {"name": name}} for name in ("raft", "rest", "dpo", "reward-gradient")},
+    "nft": {"algorithm": {"name": "nft"}, "training": {"ema_decay": 0.5}},
     "ddpo": {"algorithm": {"name": "ddpo"}, "training": {"steps": None}},
     "refl": {"algorithm": {"name": "reward-gradient", "options": {"variant": "refl", "last_steps": 2}}},
     "full": {"adapter": {"method": "full"}, "training": {"learning_rate": 1e-3}},

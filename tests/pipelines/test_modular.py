@@ -183,13 +183,13 @@ def test_align_leaves_its_lora_in_the_pipeline(anima_folder, tmp_path):
         ("anima", {"name": "policy-gradient"}),
         ("anima", {"name": "reward-gradient"}),
         ("anima", {"name": "nft"}),
-        ("flux3-klein", {"name": "ram"}),
+        ("flux3-klein", {"name": "nft"}),
         ("flux3-klein-distilled", {"name": "reward-gradient", "options": {"variant": "refl", "last_steps": 2}}),
     ],
 )
 def test_algorithm_trains(family, algorithm, tmp_path):
     settings = {"model": get_model_settings(family), "algorithm": algorithm}
-    if algorithm["name"] in ("nft", "ram"):
+    if algorithm["name"] == "nft":
         settings["training"] = {"ema_decay": 0.5}
     assert_trained(align_briefly(make_pipeline(family), tmp_path, **settings))
 
@@ -333,7 +333,7 @@ def test_unfit_blocks_are_rejected_before_models_are_loaded(tmp_path, monkeypatc
     WanModularPipeline().save_pretrained(str(tmp_path / "wan"))  # only the index
     monkeypatch.delattr("raftdiff.assembly.build.load_model")
     message = run_cli_failing("train", write_config(tmp_path, {"path": str(tmp_path / "wan")}))
-    assert "WanModularPipeline return no images" in message
+    assert "WanModularPipeline generate videos" in message
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,6 @@ from raftdiff.reward_models.clip import ClipReward
 from raftdiff.storage.samples import SampleStore
 from support.families import CALLS, FAMILIES, MODULAR, generate_reference, make_pipeline, make_prompts
 from support.families.labels import MODELS as LABEL_MODELS
-from support.families.video import VIDEO_CALL, VIDEO_FAMILIES, make_video_pipeline
 from support.gpu import (
     GPU,
     NEEDS_GPU,
@@ -98,17 +97,6 @@ def test_family_aligns_with_offloading(family: str, precision: str, tmp_path: Pa
 
     assert_trained(result)
     assert list_devices(*list_modules(pipeline)) == {GPU}
-
-
-@pytest.mark.parametrize(("family", "precision"), list(zip(VIDEO_FAMILIES, cycle(["bf16", "fp16"]))))
-@pytest.mark.slow
-def test_video_family_aligns_with_offloading(family: str, precision: str, tmp_path: Path):
-    pipeline = move_to_gpu(make_video_pipeline(family), precision)
-    settings = {
-        "model": {"offload": "stages", "call_kwargs": VIDEO_CALL},
-        "training": {"precision": precision},
-    }
-    assert_trained(align_briefly(pipeline, tmp_path, PROMPTS[:1], **settings))
 
 
 @pytest.mark.parametrize(("family", "precision"), list(zip(LABEL_MODELS, cycle(["bf16", "fp16"]))))
@@ -400,7 +388,7 @@ def test_oom_shrinks_batches_with_same_result(tmp_path: Path, caplog):
             "model": {"height": 32, "width": 32},
             "sampling": {"samples_per_prompt": 16, "batch_size": 16, "num_inference_steps": 1},
             "training": {"batch_size": 16, "precision": "fp32"},
-            "algorithm": {"name": "rwr", "options": {"baseline": False}},
+            "algorithm": {"name": "raft", "options": {"baseline": False, "keep": 16, "keep_ties": True}},
         }
         return align_briefly(pipeline, tmp_path, PROMPTS[:1], **settings), last_batch_size
 

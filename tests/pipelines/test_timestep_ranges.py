@@ -43,7 +43,7 @@ def test_continuous_timesteps_are_rejected():
 
 def test_rising_timesteps_are_rejected():
     pipeline = make_pipeline("sd3")
-    pipeline.scheduler = FlowMatchEulerDiscreteScheduler(invert_sigmas=True)  # as in Mochi
+    pipeline.scheduler = FlowMatchEulerDiscreteScheduler(invert_sigmas=True)
     with pytest.raises(ConfigError, match="samples at timesteps from 0 to 999"):
         build_policy(RunConfig(), pipeline)
 
@@ -98,11 +98,11 @@ def test_distilled_model_asks_for_guidance_scale_that_its_recipe_needs(caplog, s
 @pytest.mark.parametrize(
     ("family", "algorithm", "warns"),
     [
-        ("sdxl-turbo", {"name": "rwr", "options": {"baseline": False}}, True),
-        ("sdxl-turbo", "rwr", False),
+        ("sdxl-turbo", {"name": "rest", "options": {"baseline": False}}, True),
+        ("sdxl-turbo", "rest", False),
         ("sdxl-turbo", "raft", False),
         ("sdxl-turbo", "reward-gradient", False),
-        ("sd-eps", {"name": "rwr", "options": {"baseline": False}}, False),
+        ("sd-eps", {"name": "rest", "options": {"baseline": False}}, False),
     ],
 )
 def test_denoising_loss_on_distilled_model_warns(caplog, family: str, algorithm: object, warns: bool):

@@ -58,7 +58,7 @@ def assert_no_gain(result: Result) -> None:
 def train_without_changing(family: str, pipeline: Any, output: Path, algorithm: str = "raft") -> Result:
     """Train at a rate whose steps are far below the resolution of any weight. The setting must be positive."""
     settings: dict[str, Any] = {"algorithm": {"name": algorithm}, "training": {"learning_rate": 1e-30, "steps": 1}}
-    if algorithm in ("nft", "ram"):
+    if algorithm == "nft":
         settings["training"]["ema_decay"] = 0.5
     return run_rounds(build_run(family, pipeline, output, **settings))
 

@@ -228,8 +228,8 @@ def test_memory_counts_pairs_and_guidance():
             "train"
         ]
 
-    row = train({"name": "rwr", "options": {"baseline": False}}, 5.0)
-    assert [train(name, 5.0) for name in ("raft", "rwr", "dpo", "policy-gradient")] == [2 * row] * 4
+    row = train({"name": "raft", "options": {"baseline": False}}, 5.0)
+    assert [train(name, 5.0) for name in ("raft", "rest", "dpo", "policy-gradient")] == [2 * row] * 4
     assert train("policy-gradient", 1.0) == row
 
 

@@ -87,12 +87,10 @@ WITH_EMA = ONE_EPOCH | {"ema_decay": 0.9}
         # 3 steps of 2 rows, or an epoch on what is selected of 4 prompts x 2 samples, in 2 denoising steps
         ("raft", {}, 6, 3),
         ("rest", {"training": ONE_EPOCH}, 4, 3),
-        ("rwr", {"training": ONE_EPOCH}, 8, 3),
         ("dpo", {}, 6 * 2, 3 + 1),  # both sides of a pair, with the policy and with the reference
         ("policy-gradient", {"training": ONE_EPOCH}, 8 * 1, 3),  # the last step of the toy model has no noise
         ("nft", {"training": WITH_EMA}, 8, 3 + 1 + 1),
         ("nft", {"training": WITH_EMA, "algorithm": {"options": {"kl_weight": 0.0}}}, 8, 3 + 1),
-        ("ram", {"training": WITH_EMA}, 8, 3 + 1 + 1),
         ("reward-gradient", {}, 6, 1 + 3),
         ("reward-gradient", {"algorithm": {"options": {"variant": "refl", "kl_weight": 0.1}}}, 6, 1 + 3 + 1),
     ],
@@ -228,9 +226,6 @@ RUNS: dict[str, dict[str, Any]] = {
         "training": ONE_EPOCH,
         "algorithm": {"options": {"steps_per_sample": 1, "kl_weight": 0.1}},
     },
-    "ram": {
-        "training": WITH_EMA,
-    },
     "reward-gradient": {
         "sampling": {"guidance_scale": 2.0, "num_inference_steps": 4, "rollout_steps": 3},
         "algorithm": {"options": {"variant": "draft-lv", "kl_weight": 0.1}},
@@ -238,7 +233,7 @@ RUNS: dict[str, dict[str, Any]] = {
     "ppo": {"training": ONE_EPOCH},
 }
 """Settings that exercise the count of an algorithm. One that is not listed runs with its defaults."""
-COUNTED_BY_HAND = {"sft", "rwr", "dpo", "nft"}
+COUNTED_BY_HAND = {"sft", "dpo", "nft"}
 
 
 class SeedReward(DifferentiableReward):

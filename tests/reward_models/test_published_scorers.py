@@ -499,13 +499,12 @@ class TestEveryPublishedScorer:
 
 
 @needs_gpu
-@pytest.mark.parametrize("name", [*REWARDS, "hpsv2.1", "clip", "aesthetic", "generated-image"])
+@pytest.mark.parametrize("name", [*REWARDS, "hpsv2.1", "clip", "aesthetic"])
 def test_scores_on_gpu_match_cpu(name, request):
     toy_options = {"model": "shapes", "head": "shapes"}
     options = {
         "clip": {"model": "shapes"},
         "aesthetic": toy_options,
-        "generated-image": {"rewards": [{"name": "aesthetic", "options": toy_options}], "steps": 1},
     }
 
     def make(**placement: str) -> Reward:
@@ -515,8 +514,7 @@ def test_scores_on_gpu_match_cpu(name, request):
             return REWARDS[name](request.getfixturevalue, **placement)
         return build_reward(RewardConfig(name=name, options=options[name] | placement)).reward
 
-    texts = [Sample(id=s.id, prompt=s.prompt, seed=0, text="a red circle") for s in make_samples()]
-    assert_scores_as_on_a_cpu(make, texts if name == "generated-image" else make_samples())
+    assert_scores_as_on_a_cpu(make, make_samples())
 
 
 class TestBadCheckpoints:

@@ -9,7 +9,6 @@ from raftdiff.algorithms.dpo import Dpo
 from raftdiff.algorithms.policy_gradient import PolicyGradient
 from raftdiff.algorithms.raft import Raft
 from raftdiff.algorithms.rest import Rest
-from raftdiff.algorithms.rwr import Rwr
 from raftdiff.config.schema import RunConfig, TrainingConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.policy import Policy
@@ -20,7 +19,6 @@ RAFT_OPTIONS = IMITATION_OPTIONS | {"keep": 1}
 
 make_raft = partial(Raft, **RAFT_OPTIONS)
 make_rest = partial(Rest, **IMITATION_OPTIONS)
-make_rwr = partial(Rwr, **IMITATION_OPTIONS)
 make_dpo = partial(Dpo, source="online", pairing="best-worst", beta=0.1, relative=False, nll_weight=0.0)
 make_policy_gradient = partial(PolicyGradient, clip=None, timestep_fraction=1.0)
 

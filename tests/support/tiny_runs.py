@@ -199,7 +199,7 @@ def make_tiny_config(output: Path, **settings: Any) -> RunConfig:
     for name, value in settings.items():
         plain[name] = plain.get(name, {}) | value if isinstance(value, dict) else value
     algorithm = AlgorithmConfig.model_validate(plain.get("algorithm", {}))
-    if algorithm.name in ("raft", "rest", "rwr"):
+    if algorithm.name in ("raft", "rest"):
         # The papers' form: the baseline needs a denoiser, which `ThreeWeights` is not, and `redness` has chance ties.
         options = {"baseline": False, "keep_ties": True} | algorithm.options
         plain["algorithm"] = algorithm.model_copy(update={"options": options})

@@ -55,7 +55,6 @@ ALGORITHMS: dict[str, dict[str, Any]] = {
     },
     "rest-gold": {"algorithm": {"name": "rest", "options": {"thresholds": [0.5, 0.75], "loss_type": "gold"}}},
     "dpo": {"algorithm": {"name": "dpo", "options": {"nll_weight": 0}}},
-    "rwr": {"algorithm": {"name": "rwr", "options": {"beta": 0.1}}},
     "policy-gradient": {"algorithm": {"name": "policy-gradient", "options": {"kl_weight": 0.001}}},
 }
 TEXT_ONLY_ALGORITHMS = {

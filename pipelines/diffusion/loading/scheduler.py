@@ -149,7 +149,7 @@ def load_component(read: Callable[..., Component], name: str) -> Component:
 def _is_flow_matching(scheduler: SchedulerMixin) -> bool:
     if type(scheduler).__name__.startswith("FlowMatch"):  # SD3, FLUX, Qwen-Image and others
         return True
-    # Sana and Wan use multistep solvers in flow mode. A configuration can hold keys that its class ignores.
+    # Sana uses a multistep solver in flow mode. A configuration can hold keys that its class ignores.
     if "use_flow_sigmas" not in inspect.signature(type(scheduler)).parameters:
         return False
     config = scheduler.config

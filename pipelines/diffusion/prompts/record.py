@@ -92,7 +92,7 @@ class PromptCache:
             if guidance_argument is not None:
                 threshold = GUIDANCE_THRESHOLDS[guidance_argument]
                 overrides[guidance_argument] = threshold + 1 if guided else threshold
-            if "batch_size" in arguments:  # HunyuanImage, HunyuanVideo 1.5
+            if "batch_size" in arguments:  # HunyuanImage
                 overrides["batch_size"] = len(rows)
             call = inspect.BoundArguments(self._signature, OrderedDict(arguments, **overrides))
             # Trained encoders run outside of the autocast of training, as they do in sampling.

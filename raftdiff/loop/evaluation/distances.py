@@ -8,7 +8,7 @@ from itertools import chain
 import torch
 from accelerate import Accelerator
 
-from raftdiff.core.reward import DistanceMetric, Features, split_frames
+from raftdiff.core.reward import DistanceMetric, Features
 from raftdiff.core.types import Sample
 from raftdiff.reward_models.scoring import filter_valid
 from raftdiff.runtime.distributed import all_gather, parallel_map
@@ -34,9 +34,9 @@ class DistanceCollector:
         """Add samples with their tensors. Each sample must be added in one process."""
         for sample in batch:
             self._signatures[sample.id] = compute_signature(sample)
-        frames = [split_frames(sample, "middle")[0] for sample in batch if sample.id in self._compared_ids]
-        if self._features is not None and frames:
-            self._vectors.update(zip([frame.id for frame in frames], self._features(frames), strict=True))
+        compared = [sample for sample in batch if sample.id in self._compared_ids]
+        if self._features is not None and compared:
+            self._vectors.update(zip([sample.id for sample in compared], self._features(compared), strict=True))
 
     def gather(self) -> tuple[list[Signature], dict[str, float]]:
         """Return the signature of each sample, and the diversity by prompt id. All processes must call this."""

@@ -10,7 +10,7 @@ from pathlib import Path
 from raftdiff.config.run_commands import format_resume
 from raftdiff.core.errors import DataError
 from raftdiff.core.references import NUM_BASELINE_SAMPLES, ReferenceMatch, ReferenceReward
-from raftdiff.core.reward import Reward, split_frames
+from raftdiff.core.reward import Reward
 from raftdiff.core.types import Sample
 from raftdiff.data.references import open_reference
 from raftdiff.loop.context import Context
@@ -41,7 +41,7 @@ def set_baselines(run: Run, context: Context, folder: Path) -> None:
         samples = run_jobs(context, run.policy, jobs, store, 0)
     check_finite(samples, run.config, trained_rounds=0)
     check_any_valid(samples)
-    images = _read_valid_images(samples)
+    images = read_tensors(filter_valid(samples))
     for reward in rewards:
         reward.set_baseline(images)
 
@@ -61,7 +61,7 @@ def restore_baseline(reward: Reward, run_folder: Path) -> None:
             f"reward {reward.name!r} needs the samples in {store.paths.samples}, and some are missing or corrupt: "
             f"`{format_resume(run_folder)}` generates them again"
         )
-    reward.set_baseline(_read_valid_images(samples))
+    reward.set_baseline(read_tensors(filter_valid(samples)))
 
 
 @contextmanager
@@ -78,9 +78,9 @@ def record_nearest_examples(session: Session, round: int) -> Iterator[Context]:
     local_matches: dict[str, ReferenceMatch] = {}
 
     def find_nearest(batch: Sequence[Sample]) -> None:
-        frames = [split_frames(sample, "middle")[0] for sample in filter_valid(batch)]
-        for frame, match in zip(frames, batcher.map(reward.find_nearest, frames), strict=True):
-            local_matches[frame.id] = match
+        valid = filter_valid(batch)
+        for sample, match in zip(valid, batcher.map(reward.find_nearest, valid), strict=True):
+            local_matches[sample.id] = match
 
     yield replace(session.context, on_read_held_out=find_nearest)
     matches = dict(sorted(all_gather(local_matches).items()))
@@ -91,9 +91,3 @@ def record_nearest_examples(session: Session, round: int) -> Iterator[Context]:
         for example in reward.references.liked:
             store.write_thumbnail(example.digest, open_reference(example.path))
     store.write_matches(round, matches)
-
-
-def _read_valid_images(samples: Sequence[Sample]) -> list[Sample]:
-    """Load the valid samples. A video is represented by its middle frame."""
-    valid = [sample for sample in samples if sample.invalid_reason is None]
-    return [split_frames(sample, "middle")[0] for sample in read_tensors(valid)]

@@ -69,9 +69,6 @@ def _list_other_models(config: RunConfig) -> dict[str, list[str]]:
     models = {}
     if config.algorithm.teacher:
         models["algorithm.teacher"] = [config.algorithm.teacher]
-    if writer := config.prompts.writer:
-        models["prompts.writer.path"] = [writer.path]
-        models["prompts.writer.lora"] = [writer.lora] if writer.lora else []
     if config.model.quantization or config.model.path.endswith(".gguf"):  # otherwise they are merged
         models["model.loras"] = [lora.path for lora in config.model.loras]
     return models

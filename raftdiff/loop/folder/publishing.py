@@ -70,7 +70,7 @@ def summarize_round(
         all_samples.extend(group.samples)
         scored_samples.extend(group.scored)
     num_invalid = sum(scored.sample.invalid_reason is not None for scored in all_samples)
-    can_skip_prompts = run.writer is None and len(run.prompts) > (run.config.prompts.per_round or math.inf)
+    can_skip_prompts = len(run.prompts) > (run.config.prompts.per_round or math.inf)
     return RoundReport(
         round=round,
         requested=len(all_samples),

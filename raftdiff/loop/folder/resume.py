@@ -315,8 +315,6 @@ def _get_reason_to_repeat_round(session: Session, checkpoint: Checkpoint) -> str
         return None
 
     round = phase.sampled_round
-    if run.writer is not None and not session.paths.round_prompts(round).exists():
-        return "its prompts are missing"
     tied_ids = [report.tied_prompts for report in reports[1:]]
     prompts = choose_prompts(session, round, tied_ids) if run.algorithm.samples else []
     jobs = make_round_jobs(run.config, prompts, round)

@@ -58,6 +58,8 @@ class PipelinePolicy(Policy):
         self.sampler = sampler
         self.pipeline = sampler.pipeline
         self.denoiser: torch.nn.Module = sampler.denoiser
+        self.image_arguments = sampler.image_arguments
+        self.required_images = sampler.required_images
         _remove_empty_lora_layers(self.pipeline)
 
     # -- implemented by subclasses --------------------------------------------------------------------------------

@@ -49,7 +49,7 @@ def align(
     rounds: int | Literal["auto"] = _DEFAULTS.rounds,
     prompts_per_round: int | Literal["auto"] | None = _DEFAULTS.prompts.per_round,
     held_out: PromptSource | None = None,
-    held_out_rewards: Sequence[str | Callable | Reward] = (),
+    held_out_rewards: str | Callable | Reward | Sequence[str | Callable | Reward] = (),
     tokenizer: object = None,
     name: str | None = None,
     resume: bool = False,
@@ -96,7 +96,7 @@ def align(
             before any prompt repeats.
         held_out: prompts for evaluation. By default, a fifth of `prompts` is held out (at most 48) if there are at
             least 40. Otherwise the training prompts are evaluated with other seeds, and the result notes this.
-        held_out_rewards: rewards that are measured but never trained on.
+        held_out_rewards: a reward, or a list of rewards, that is measured but never trained on.
         tokenizer: the tokenizer of a loaded language model.
         name: the name of the run's folder in `output` (by default `runs`). Without it, each call gets a new folder:
             `align`, `align-2`, ...
@@ -150,7 +150,8 @@ def align(
         image_arguments = list_image_arguments(type(pipeline)) if tokenizer is None else []
 
     trained_rewards, weights = list_weighted_rewards(reward)
-    reward_names, reward_objects = assign_reward_names([*trained_rewards, *held_out_rewards])
+    judges, _ = list_weighted_rewards(held_out_rewards)
+    reward_names, reward_objects = assign_reward_names([*trained_rewards, *judges])
     trained_names = reward_names[: len(trained_rewards)]
     held_out_names = reward_names[len(trained_rewards) :]
 

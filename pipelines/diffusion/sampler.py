@@ -257,6 +257,16 @@ class DiffusionSampler(PipelineSampler):
         """The number of images decoded so far."""
         return self.runner.decodes
 
+    @property
+    def image_arguments(self) -> Sequence[str]:  # type: ignore[override]
+        """The image arguments of the pipeline."""
+        return self.runner.input_images.names
+
+    @property
+    def required_images(self) -> Sequence[str]:  # type: ignore[override]
+        """The images that the pipeline needs, and that `model.call_kwargs` does not provide."""
+        return [name for name in self.runner.input_images.needed if name not in self.runner.call_kwargs]
+
     def other_modules(self) -> list[torch.nn.Module]:
         """Return all modules of the pipeline except the denoiser. See `Sampler.other_modules`."""
         return [module for module in list_modules(self.pipeline) if module is not self.denoiser]

@@ -10,9 +10,9 @@ from dataclasses import replace
 from typing import Literal, NamedTuple
 
 from raftdiff.config.schema import ModelConfig, RunConfig
-from raftdiff.core.errors import ConfigError, DataError, truncate
+from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.types import Prompt
-from raftdiff.data.input_images import check_mask
+from raftdiff.data.input_images import check_input_images
 from raftdiff.data.prompts import PromptSource, load_prompts
 from raftdiff.data.triggers import add_trigger
 from raftdiff.functional.seeds import take_evenly
@@ -38,7 +38,6 @@ PER_PROMPT_SETTINGS = (
     "weights",
 )
 EMPTY_SOURCES: tuple[list[str], ...] = ([], [""])  # for unconditional models
-NUM_CHECKED_MASKS = 100  # read before the model loads; a wrong column shows in the first ones
 
 HELD_OUT_FRACTION = 0.2
 MIN_HELD_OUT = 8  # confidence intervals over fewer prompts are too wide to be useful
@@ -246,9 +245,7 @@ def load_model_prompts(
             unused,
         )
     required = [name for name in signature.required_images if name not in model.call_kwargs]
-    for index, prompt in enumerate(prompts):
-        _check_image_arguments(prompt, image_arguments, required, pipeline_name)
-        _check_inpainting_mask(prompt, check_content=index < NUM_CHECKED_MASKS)
+    check_input_images(prompts, image_arguments, required, pipeline_name)
     if "image" in image_arguments and not any(prompt.input_images for prompt in prompts):
         logger.info("no prompt has an `image`: %s generates images from the texts alone", pipeline_name)
     return prompts
@@ -283,39 +280,3 @@ def describe_unused_settings(prompts: Sequence[Prompt]) -> str | None:
     if not all_names:
         return None
     return f"{', '.join(sorted(all_names))} (in {num_prompts:,} of {len(prompts):,} prompts)"
-
-
-def _check_image_arguments(
-    prompt: Prompt, accepted: Sequence[str], required: Sequence[str], pipeline_name: str
-) -> None:
-    """Raise DataError if the prompt lacks a required input image, or has one that the pipeline does not take."""
-    for name in required:
-        if name not in prompt.input_images:
-            raise DataError(
-                f"the prompt {truncate(prompt.text)!r} has no `{name}`, which {pipeline_name} requires: add a column "
-                f"`{name}` with the path of an image file"
-            )
-    for name in prompt.input_images:
-        if name not in accepted:
-            accepted_names = ", ".join(accepted) or "no input images"
-            raise DataError(
-                f"the prompt {truncate(prompt.text)!r} has an input image `{name}`, but {pipeline_name} takes "
-                f"{accepted_names}"
-            )
-
-
-def _check_inpainting_mask(prompt: Prompt, *, check_content: bool) -> None:
-    """Check the size of the prompt's mask, if it has one, and with `check_content` also its pixels."""
-    if "image" not in prompt.input_images or "mask_image" not in prompt.input_images:
-        return
-    image = prompt.input_images["image"][0]
-    mask = prompt.input_images["mask_image"][0]
-    if image.size != mask.size:
-        image_height, image_width = image.size
-        mask_height, mask_width = mask.size
-        raise DataError(
-            f"the prompt {truncate(prompt.text)!r}: its image has {image_width}x{image_height} pixels and its mask "
-            f"{mask_width}x{mask_height}; give them the same size"
-        )
-    if check_content:
-        check_mask(mask)

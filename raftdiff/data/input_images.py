@@ -5,12 +5,13 @@ from __future__ import annotations
 import hashlib
 import io
 import os
+from collections.abc import Sequence
 from pathlib import Path
 
 import torch
 from PIL import Image
 
-from raftdiff.core.errors import DataError, short_repr
+from raftdiff.core.errors import DataError, short_repr, truncate
 from raftdiff.core.types import InputImage, Prompt
 from raftdiff.storage.files import get_cache_path, wrap_read_errors, write_file
 from raftdiff.storage.images import read_image_bytes
@@ -18,6 +19,7 @@ from raftdiff.storage.images import read_image_bytes
 from .images import decode_image, read_image_size, to_tensor
 from .rows import find_file, resolve_content
 
+NUM_CHECKED_MASKS = 100  # a wrong column shows in the first ones
 EDIT_IMAGE_ARGUMENTS = ("image", "mask_image", "control_image")
 """The pipeline arguments for the images that are edited, masked or used as control."""
 
@@ -122,3 +124,48 @@ def check_mask(image: InputImage) -> None:
 
 def _make_input_image(data: bytes, file: Path, where: str) -> InputImage:
     return InputImage(file=file, sha256=hashlib.sha256(data).hexdigest(), size=read_image_size(where, data))
+
+
+def check_input_images(
+    prompts: Sequence[Prompt], accepted: Sequence[str], required: Sequence[str], pipeline_name: str
+) -> None:
+    """Raise DataError unless the prompts have the `required` input images, only `accepted` ones, and usable masks."""
+    for index, prompt in enumerate(prompts):
+        _check_image_arguments(prompt, accepted, required, pipeline_name)
+        _check_inpainting_mask(prompt, check_content=index < NUM_CHECKED_MASKS)
+
+
+def _check_image_arguments(
+    prompt: Prompt, accepted: Sequence[str], required: Sequence[str], pipeline_name: str
+) -> None:
+    """Raise DataError if the prompt lacks a required input image, or has one that the pipeline does not take."""
+    for name in required:
+        if name not in prompt.input_images:
+            raise DataError(
+                f"the prompt {truncate(prompt.text)!r} has no `{name}`, which {pipeline_name} requires: add a column "
+                f"`{name}` with the path of an image file"
+            )
+    for name in prompt.input_images:
+        if name not in accepted:
+            accepted_names = ", ".join(accepted) or "no input images"
+            raise DataError(
+                f"the prompt {truncate(prompt.text)!r} has an input image `{name}`, but {pipeline_name} takes "
+                f"{accepted_names}"
+            )
+
+
+def _check_inpainting_mask(prompt: Prompt, *, check_content: bool) -> None:
+    """Check the size of the prompt's mask, if it has one, and with `check_content` also its pixels."""
+    if "image" not in prompt.input_images or "mask_image" not in prompt.input_images:
+        return
+    image = prompt.input_images["image"][0]
+    mask = prompt.input_images["mask_image"][0]
+    if image.size != mask.size:
+        image_height, image_width = image.size
+        mask_height, mask_width = mask.size
+        raise DataError(
+            f"the prompt {truncate(prompt.text)!r}: its image has {image_width}x{image_height} pixels and its mask "
+            f"{mask_width}x{mask_height}; give them the same size"
+        )
+    if check_content:
+        check_mask(mask)

@@ -6,6 +6,7 @@ import hashlib
 import io
 import json
 import logging
+import os
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -24,12 +25,13 @@ from .conversations import build_text_prompt, has_messages, read_conversation_pr
 from .input_images import parse_input_images
 from .readers import LINE_COLUMN, READERS
 from .rows import DataRow, as_json, locate_column, validate_text
-from .sources import find_source
+from .sources import DataSource, find_source
 from .webui_syntax import has_emphasis, strip_webui_syntax
 
 logger = logging.getLogger(__name__)
 PROMPT_COLUMNS = ("prompt", "caption", "text", "prompts")
 CONVERSATION_COLUMNS = ("messages", "chosen")  # have a prompt and its answer
+ONE_PROMPT_HINT = 'a single prompt goes into a list, as in ["a red circle"]'
 
 _OPTION = re.compile(r"\s+--(?=[a-z])", re.IGNORECASE)
 
@@ -55,7 +57,7 @@ def load_prompts(
       `a cat --n blurry --w 512`, become metadata with the names `--n` and `--w`
     - a `.jsonl`, `.json`, `.csv`, `.tsv` or `.parquet` file. The prompt is the first of `PROMPT_COLUMNS` that exists,
       in upper or lower case, or the conversation in `messages` or `chosen` without its final answer.
-      The other columns become metadata. Dates and decimals become strings, and binary columns are skipped.
+      The other columns become metadata. Dates, decimals and paths become strings, and binary columns are skipped.
       Columns in `image_arguments` have input images: paths relative to the prompt file, or bytes.
     - a registered source such as `packaged:train` or `shapes:bare/24`, see `load_packaged_prompts` and
       `raftdiff.shapes.prompts`
@@ -87,17 +89,11 @@ def load_prompts(
     prompts: dict[str, Prompt] = {}
     duplicates = 0
     name = str(source) if isinstance(source, str | Path) else "the list of prompts"
-    for row in _iter_source(source):
-        if isinstance(row, DataRow) and row.values.keys() == {LINE_COLUMN}:
-            line = str(row.values[LINE_COLUMN]).strip()
-            row = replace(row, values={"prompt": line} if verbatim else _parse_line(line))
-        if isinstance(row, Prompt):
-            prompt: Prompt | None = row
-        else:
-            prompt = _to_prompt(row, image_arguments, verbatim=verbatim, system_messages=system_messages)
-        if prompt is not None:
-            duplicates += prompt.id in prompts
-            prompts.setdefault(prompt.id, prompt)
+    for prompt in iter_prompts(
+        source, image_arguments=image_arguments, verbatim=verbatim, system_messages=system_messages
+    ):
+        duplicates += prompt.id in prompts
+        prompts.setdefault(prompt.id, prompt)
         if len(prompts) == limit:
             break
     if not prompts:
@@ -106,10 +102,28 @@ def load_prompts(
     num_read = len(distinct) + duplicates
     if require_variety and num_read > 1 and _are_all_equivalent(distinct, verbatim):
         first = truncate(distinct[0].text)
-        raise DataError(f"{name}: all {num_read:,} prompts are alike ({first!r}); give different ones")
+        raise DataError(
+            f"{name}: all {num_read:,} prompts are alike ({first!r}); to train on this one prompt, list it once "
+            "(sampling.samples_per_prompt sets its number of samples), or else give different ones"
+        )
     if duplicates:
         logger.warning("%s: %d duplicate prompts removed, %d distinct prompts kept", name, duplicates, len(prompts))
     return distinct
+
+
+def iter_prompts(
+    source: PromptSource, *, image_arguments: Collection[str], verbatim: bool, system_messages: bool
+) -> Iterator[Prompt]:
+    """Yield the prompts of a source, including duplicates. See `load_prompts`."""
+    for row in _iter_source(source):
+        if isinstance(row, Prompt):
+            yield row
+            continue
+        if row.values.keys() == {LINE_COLUMN}:
+            line = str(row.values[LINE_COLUMN]).strip()
+            row = replace(row, values={"prompt": line} if verbatim else _parse_line(line))
+        if prompt := _to_prompt(row, image_arguments, verbatim=verbatim, system_messages=system_messages):
+            yield prompt
 
 
 def _are_all_equivalent(prompts: Sequence[Prompt], verbatim: bool) -> bool:
@@ -137,7 +151,7 @@ def _iter_source(source: PromptSource) -> Iterator[DataRow | Prompt]:
         name, _, rest = source.partition(":")
         yield from PROMPTS.load(name)(rest)
     elif isinstance(source, str | Path):
-        data_source = find_source(DataConfig(path=str(source)))
+        data_source = _find_prompt_source(source)
         for data_row in data_source.rows():
             captions = data_row.values.get("caption")
             if data_source.folder and isinstance(captions, list):  # the lines of an image's caption file
@@ -150,8 +164,27 @@ def _iter_source(source: PromptSource) -> Iterator[DataRow | Prompt]:
             if isinstance(row, Prompt):
                 metadata = {name: as_json(value, locate_column(where, name)) for name, value in row.metadata.items()}
                 yield replace(row, metadata=metadata)
+            elif isinstance(row, Mapping):
+                yield DataRow(where, {str(name): _convert_path(name, value) for name, value in row.items()})
             else:
-                yield DataRow(where, row if isinstance(row, Mapping) else {"prompt": row})
+                yield DataRow(where, {"prompt": row})
+
+
+def _find_prompt_source(source: str | Path) -> DataSource:
+    """Call `find_source`. A text that names no file may be meant as a prompt, so its error says how to give one."""
+    if not str(source).strip():  # as a path, it would be the current directory
+        raise DataError(f"prompts: {source!r} names no file; {ONE_PROMPT_HINT}")
+    try:
+        return find_source(DataConfig(path=str(source)))
+    except DataError as error:
+        if isinstance(source, Path) or os.path.exists(os.path.expanduser(source)):
+            raise
+        raise DataError(f"{error}; {ONE_PROMPT_HINT}") from error
+
+
+def _convert_path(column: object, value: object) -> object:
+    """Convert a path in a column to text, because `DataRow.metadata` takes a `Path` for the row's own image."""
+    return os.fspath(value) if isinstance(value, os.PathLike) and column not in PROMPT_COLUMNS else value
 
 
 def _list_items(source: object) -> list[Any]:
@@ -159,7 +192,10 @@ def _list_items(source: object) -> list[Any]:
     name = type(source).__name__
     if isinstance(source, Mapping):
         keys = truncate(", ".join(map(str, source)))
-        raise DataError(f"prompts: a {name} is not a list of prompts; pass one split or column of it ({keys})")
+        raise DataError(
+            f"prompts: a {name} is not a list of prompts; pass one split or column of it ({keys}), or if it is the row "
+            "of a single prompt, put it into a list"
+        )
     if hasattr(source, "columns"):
         raise DataError(
             f"prompts: a {name} is not a list of prompts; pass a column, or its rows: `.to_dict('records')` in pandas"
@@ -169,10 +205,12 @@ def _list_items(source: object) -> list[Any]:
     if isinstance(source, set | frozenset):
         raise DataError("prompts: a set has a different order in each process; pass `sorted(prompts)`")
     if not isinstance(source, Iterable):
-        raise DataError(f"prompts: {short_repr(source)} is neither a list of prompts nor a file; pass one of these")
+        raise DataError(f"prompts: {short_repr(source)} is neither a list of prompts nor a file; {ONE_PROMPT_HINT}")
     items = list(source)
     if items and all(_is_file_name(item) for item in items):
         raise DataError(f"prompts: {short_repr(items)} lists files instead of prompts; give one file, not in a list")
+    if items and all(isinstance(item, Mapping) and item.keys() == {"role", "content"} for item in items):
+        raise DataError("prompts: these messages are the conversation of a single prompt; put it into another list")
     for item in items:
         if isinstance(item, str) and ":" in item and " " not in item and is_registered_source(item):
             raise DataError(f"prompts: {short_repr(item)} names a set of prompts, so it cannot be in a list of prompts")

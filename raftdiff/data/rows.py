@@ -214,7 +214,7 @@ def as_json(value: object, where: str, *, depth: int = 0) -> object:
         depth: the nesting level of `value`, for recursive calls.
 
     Returns:
-        The value with dates, times and decimals as strings, and tuples and arrays as lists.
+        The value with dates, times, decimals and paths as strings, and tuples and arrays as lists.
 
     Raises:
         DataError: the value contains bytes or half of a surrogate pair, or it is nested too deeply.
@@ -224,8 +224,8 @@ def as_json(value: object, where: str, *, depth: int = 0) -> object:
     value = convert_numeric(value)
     if value is None or isinstance(value, bool | int | float):
         return value
-    if isinstance(value, str):
-        return validate_text(value, where)
+    if isinstance(value, str | os.PathLike):
+        return validate_text(os.fsdecode(value), where)
     if isinstance(value, date | time | timedelta | Decimal):
         return str(value)
     if isinstance(value, dict):

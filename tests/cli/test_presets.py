@@ -155,7 +155,7 @@ def test_near_duplicate_prompts_are_rejected_early(tmp_path: Path):
     line = run_cli_failing(
         "train", "--preset", "sdxl-taste", f"--prompts.source={file}", f"--output={tmp_path / 'runs'}"
     )
-    assert line.endswith("prompts.txt: all 300 prompts are alike ('a red fox'); give different ones")
+    assert "prompts.txt: all 300 prompts are alike ('a red fox')" in line
     assert not (tmp_path / "runs").exists()
     assert run_cli_failing("plan", "--no-probe", "--prompts", "a red fox", "A red fox!").endswith("give different ones")
     assert run_cli("plan", "--no-probe", "--prompts=[a red fox]").code == 0

@@ -275,7 +275,7 @@ def test_corrupt_parquet_is_read_or_rejected(tmp_path: Path):
 
 
 def test_overlong_or_forbidden_path_is_rejected(tmp_path: Path):
-    with pytest.raises(DataError, match=r"aaa\.\.\.: cannot be read: File name too long$"):
+    with pytest.raises(DataError, match=r"aaa\.\.\.: cannot be read: File name too long; a single prompt"):
         load_prompts("a" * 5000)
     with pytest.raises(DataError, match="there is no such file"):
         load_prompts(str(tmp_path / "a\0b"))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import os
+import pkgutil
 import re
 import shutil
 import subprocess
@@ -265,6 +266,16 @@ def test_core_imports_without_extras():
 def test_public_names_load(name):
     assert getattr(raftdiff, name) is not None
     assert name in dir(raftdiff)
+
+
+def test_reference_documents_only_public_names():
+    page = (ROOT / "docs" / "reference.md").read_text(encoding="utf-8")
+    paths = re.findall(r"^::: (\S+)", page, re.MULTILINE)
+    assert paths
+    for path in paths:
+        assert getattr(raftdiff, path.rpartition(".")[2]) is pkgutil.resolve_name(path)
+    for name in re.findall(r"`raftdiff\.(?!NAME)(\w+)", page):
+        assert name in raftdiff.__all__
 
 
 def test_unknown_public_name_is_rejected():

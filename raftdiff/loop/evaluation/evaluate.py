@@ -7,20 +7,23 @@ from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
+from typing import cast
 
 from accelerate import Accelerator
 
+from raftdiff.config.loading import parse_config
 from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Policy
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Evaluation, PairedEvaluation, Prompt, Sample
-from raftdiff.loop.arguments import RewardLike, as_prompts, as_rewards
+from raftdiff.loop.arguments import PromptLike, RewardLike, as_prompts, as_rewards, check_config, check_round
 from raftdiff.loop.context import Context
 from raftdiff.loop.generation import list_stored_jobs, make_evaluation_jobs, run_jobs
 from raftdiff.loop.log_ratios import compute_text_log_ratios
 from raftdiff.loop.reward_values import compute_reward_values
+from raftdiff.reward_models.requirements import check_any_prompt_has_reward, check_each_prompt_has_reward
 from raftdiff.reward_models.scoring import BatchedFeatures, mask_inapplicable
 from raftdiff.runtime.batches import explain_out_of_memory
 from raftdiff.runtime.distributed import shared_temporary_directory
@@ -65,7 +68,7 @@ class PolicyEvaluation:
 def evaluate(
     policy: Policy,
     rewards: Sequence[RewardLike],
-    prompts: Sequence[Prompt | str],
+    prompts: Sequence[PromptLike],
     config: RunConfig | None = None,
     *,
     held_out_rewards: Sequence[RewardLike] = (),
@@ -86,7 +89,7 @@ def evaluate(
         policy: the model, with the adapter to evaluate. The base model is `policy.reference()`.
         rewards: those that should have improved: Reward objects with or without a weight, or functions
             `f(images, prompts) -> scores`.
-        prompts: the prompts. Use some that were not trained on, and at least 12 for a clear verdict.
+        prompts: a list, as for `align`. Use some that were not trained on, and at least 12 for a clear verdict.
         config: the settings, such as `sampling.batch_size` and `combine`. By default, those of a default run.
         held_out_rewards: rewards that were not trained on, and only judge.
         seeds_per_prompt: the number of samples for each prompt, instead of `evaluation.seeds_per_prompt`.
@@ -104,7 +107,9 @@ def evaluate(
         The evaluations of both models, and the verdict.
 
     Raises:
-        ConfigError: a prompt or the name of a reward is repeated, or `folder` lacks a `round` or has another `seed`.
+        ConfigError: an argument is out of range, a prompt or the name of a reward is repeated, or `folder` lacks a
+            `round` or has another `seed`.
+        DataError: a prompt is invalid, or does not fit the model or the rewards.
         SamplingError: a model generates NaN, or the base model no valid sample.
         ScoringError: a reward failed on more samples than `max_failed` allows.
 
@@ -120,17 +125,26 @@ def evaluate(
     if base and context is None:
         raise ConfigError("evaluate(): `base` is for runs; to reuse the samples of the base model, pass a `folder`")
     round = 1 if round is None else round
+    if round != 0:
+        check_round(round)
+    checked_prompts = as_prompts(prompts, policy) if context is None else cast(Sequence[Prompt], prompts)
     config = config or RunConfig.model_validate({"model": {"modality": policy.modality}})
-    config = fill_rounds(config, num_held_out=len(prompts))
-    trained = as_rewards(rewards)
-    held_out = as_rewards(held_out_rewards)
+    check_config(config)
+    config = fill_rounds(config, num_held_out=len(checked_prompts))
+    trained = as_rewards(rewards, checked_prompts)
+    held_out = as_rewards(held_out_rewards, checked_prompts)
     if context is None:
         config = _name_rewards(config, trained, held_out)
+        checked = _validate_arguments(config, policy, seeds_per_prompt, seed, guidance_scales, is_offline=is_offline)
+        seeds_per_prompt = checked.evaluation.seeds_per_prompt
+        seed = checked.seed
+        guidance_scales = checked.evaluation.guidance_scales
+        _check_coverage(trained, held_out, checked_prompts)
         accelerator = Accelerator()
         context = Context(config=config, accelerator=accelerator, batcher=make_probe_batcher(config, accelerator))
     seeds_per_prompt = seeds_per_prompt or config.evaluation.seeds_per_prompt
     jobs = make_evaluation_jobs(
-        as_prompts(prompts),
+        checked_prompts,
         seeds_per_prompt,
         seed=config.seed if seed is None else seed,
         sizes=config.sampling.sizes,
@@ -164,6 +178,50 @@ def _name_rewards(
 
     evaluation = config.evaluation.model_copy(update={"held_out_rewards": list(map(describe, held_out))})
     return config.model_copy(update={"rewards": list(map(describe, trained)), "evaluation": evaluation})
+
+
+def _validate_arguments(
+    config: RunConfig,
+    policy: Policy,
+    seeds_per_prompt: int | None,
+    seed: int | None,
+    guidance_scales: Sequence[float],
+    *,
+    is_offline: bool,
+) -> RunConfig:
+    """Validate the arguments and the names of the rewards in `config` as the settings of a run, and return those."""
+
+    def describe(reward: RewardConfig) -> dict[str, object]:
+        # The name is only a label here: a function called `preference` is not the built-in reward.
+        return {"name": "object", "label": reward.reported_name, "weight": reward.weight}
+
+    evaluation = {
+        "seeds_per_prompt": config.evaluation.seeds_per_prompt if seeds_per_prompt is None else seeds_per_prompt,
+        "guidance_scales": guidance_scales,
+        "held_out_rewards": [describe(reward) for reward in config.evaluation.held_out_rewards],
+    }
+    settings = {
+        "model": {"modality": policy.modality},
+        "seed": config.seed if seed is None else seed,
+        "rewards": [describe(reward) for reward in config.rewards],
+        "evaluation": evaluation,
+        "data": {"path": "data"} if is_offline else None,  # training on data needs no reward
+    }
+    return parse_config(settings, where="evaluate()")
+
+
+def _check_coverage(
+    trained: Sequence[WeightedReward], held_out: Sequence[WeightedReward], prompts: Sequence[Prompt]
+) -> None:
+    """Raise DataError if a prompt has no reward, or if the trained rewards or a held-out one have no prompt."""
+    requirements = {weighted.reward.name: weighted.reward.requirement for weighted in (*trained, *held_out)}
+    names = [weighted.reward.name for weighted in trained if weighted.weight]
+    for name, requirement in requirements.items():
+        if name not in names:
+            check_any_prompt_has_reward({name: requirement}, prompts, "prompts")
+    if names:
+        check_any_prompt_has_reward({name: requirements[name] for name in names}, prompts, "prompts")
+        check_each_prompt_has_reward(requirements, prompts, "prompts")
 
 
 @dataclass(frozen=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 
 import pytest
 
@@ -49,6 +50,14 @@ def test_more_seeds_reuse_the_samples_in_the_folder(tmp_path):
         ({"rewards": ["clip"]}, "run.rewards"),
         ({"prompts": "a cat"}, "no list"),
         ({"prompts": ["a cat", "a dog", "a cat"]}, "'a cat' is listed twice"),
+        ({"seeds_per_prompt": 0}, "seeds_per_prompt"),
+        ({"seed": -1}, "seed"),
+        ({"round": -1}, "rounds start at 1"),
+        ({"guidance_scales": [2.0, 2.0]}, "guidance_scales"),
+        ({"guidance_scales": [-1.0]}, "guidance_scales"),
+        ({"rewards": []}, "rewards"),
+        ({"held_out_rewards": [FunctionReward(redness, "diversity")]}, "built-in metric"),
+        ({"config": {"seed": 1}}, "RunConfig"),
         ({"folder": "samples"}, "`round`"),
         ({"base": [None]}, "`folder`"),
     ],
@@ -66,3 +75,28 @@ def test_advice_assumes_no_run(red, num_prompts, advice):
     verdict = raftdiff.evaluate(make_policy(red), [redness], PROMPTS[:num_prompts], seeds_per_prompt=2).verdict
     assert advice in verdict.advice
     assert not re.search(r"\b(run|report|raftdiff)\b", verdict.advice)
+
+
+def closeness(images, truth):
+    return [len(path) for path in truth]
+
+
+@pytest.mark.parametrize("argument", ["rewards", "held_out_rewards"])
+def test_reward_that_applies_to_no_prompt_is_rejected(argument):
+    def agreement(images, prompts, truth):
+        return closeness(images, truth)
+
+    with pytest.raises(raftdiff.DataError, match="`truth`"):
+        raftdiff.evaluate(make_policy(0.5), **{"rewards": [redness], "prompts": PROMPTS, argument: [agreement]})
+
+
+def test_rows_with_paths_are_evaluated():
+    rows = [{"prompt": "a cat", "truth": Path("a.png")}, raftdiff.Prompt(text="a dog", metadata={"truth": Path("b")})]
+    result = raftdiff.evaluate(make_policy(0.5), [closeness], rows, seeds_per_prompt=1, guidance_scales=2.0)
+    assert list(result.aligned[0].per_sample["closeness"]) == [5, 1]
+    assert result.aligned[0].guidance_scale == 2.0
+
+
+def test_policy_that_was_trained_on_data_needs_only_judges():
+    result = raftdiff.evaluate(make_policy(0.5), [], PROMPTS, held_out_rewards=[redness], is_offline=True)
+    assert result.aligned[0].gains["redness"].low > 0

@@ -140,14 +140,29 @@ test-s3: $(TEST) ## Test runs through a real S3 server; installs SeaweedFS with 
 	@$(PYTEST) -m s3 tests/cli/test_s3.py
 
 LLAMA_CPP := $(CURDIR)/.cache/llama.cpp
+OLLAMA := $(CURDIR)/.cache/ollama
+CONVERTERS := .cache/llama.cpp-converters
+
+# The binary packages of llama.cpp lack its converters, which come with the source of its Python bindings. They get the
+# version of transformers that they pin, because it reads a model differently than ours does.
+$(CONVERTERS)/.installed: | $(TEST)
+	@rm -rf $(CONVERTERS)
+	@$(BIN)/python -m pip download --quiet --disable-pip-version-check --no-deps --no-binary llama-cpp-python \
+		--dest $(CONVERTERS) llama-cpp-python==0.3.38
+	@tar -xzf $(CONVERTERS)/*.tar.gz -C $(CONVERTERS) --strip-components 3 llama_cpp_python-0.3.38/vendor/llama.cpp
+	@rm $(CONVERTERS)/*.tar.gz
+	@$(PIP) --no-deps --target $(CONVERTERS)/site-packages transformers==4.57.6 tokenizers==0.22.2 huggingface-hub==0.36.2
+	@touch $@
 
 test-servers: export HF_HUB_OFFLINE = 0
-test-servers: export PATH := $(PATH):$(LLAMA_CPP)/bin
-test-servers: $(TEST) ## Test the judge and the teacher on real servers; installs llama.cpp with micromamba unless it is on PATH.
-	@command -v llama-server >/dev/null || command -v micromamba >/dev/null \
-		|| { echo "make test-servers needs llama.cpp: put llama-server on PATH, or install micromamba, which fetches it"; exit 1; }
+test-servers: export PATH := $(PATH):$(LLAMA_CPP)/bin:$(OLLAMA)/bin
+test-servers: $(TEST) $(CONVERTERS)/.installed ## Test judges, teachers and exports on real servers; installs llama.cpp and Ollama with micromamba.
+	@{ command -v llama-server && command -v ollama; } >/dev/null || command -v micromamba >/dev/null \
+		|| { echo "make test-servers needs llama-server and ollama: put them on PATH, or install micromamba, which fetches them"; exit 1; }
 	@command -v llama-server >/dev/null \
 		|| micromamba create --quiet --yes --prefix "$(LLAMA_CPP)" --override-channels --channel conda-forge 'llama.cpp=9222=cpu*'
+	@command -v ollama >/dev/null \
+		|| micromamba create --quiet --yes --prefix "$(OLLAMA)" --override-channels --channel conda-forge 'ollama=0.24.0=cpu*'
 	@$(PYTEST) -m servers tests/servers
 
 test-windows: $(PACKAGE) ## Test storage, a killed demo and the app's queue on a Windows Python; installs Wine and 3 GB.

@@ -30,7 +30,7 @@ jobs:
           python-version: ${{ matrix.python }}
           cache: pip
           cache-dependency-path: constraints.txt
-      - uses: mamba-org/setup-micromamba@v2 # installs llama.cpp and SeaweedFS
+      - uses: mamba-org/setup-micromamba@v2 # installs llama.cpp, Ollama and SeaweedFS
         with:
           init-shell: none
       - run: .ci/run ${{ (github.event_name == 'schedule' || github.ref_type == 'tag') && '--all' || '' }}

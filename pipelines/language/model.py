@@ -34,6 +34,8 @@ from raftdiff.runtime.architectures import check_architecture
 from raftdiff.runtime.downloads import check_download
 from raftdiff.runtime.precision import DTYPES, resolve_dtype
 
+from .saving import save_tokenizer, save_transformer
+
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
@@ -55,10 +57,15 @@ class LanguageModel:
     def __post_init__(self) -> None:
         object.__setattr__(self, "transformer", unwrap_module(self.transformer))
 
-    def save_pretrained(self, folder: Path) -> None:
-        """Save the model and the tokenizer in transformers' format."""
-        self.transformer.save_pretrained(folder)
-        self.tokenizer.save_pretrained(folder)
+    def save_pretrained(self, folder: str | Path, *, revision: str | None = None) -> None:
+        """Save the model and the tokenizer for transformers, Ollama and llama.cpp's converter.
+
+        Args:
+            folder: the folder to write.
+            revision: the Hub revision that the tokenizer was loaded from. Its SentencePiece model, if any, is copied.
+        """
+        save_transformer(self.transformer, Path(folder))
+        save_tokenizer(self.tokenizer, Path(folder), revision)
 
 
 def load_language_model(model: ModelConfig, device: str = "cpu") -> LanguageModel:

@@ -250,6 +250,9 @@ def publish_folder(target: Path, *, meta: Mapping[str, object] | None = None, si
         )
         manifest = staging / MANIFEST
         manifest.write_bytes(add_checksum(manifest, content.encode()))
+        for path in staging.rglob("*.safetensors"):  # `save_pretrained` makes them readable only by their owner
+            with suppress(OSError):  # some file systems have no permissions
+                shutil.copymode(manifest, path)
         for path in (*staging.rglob("*"), staging):
             flush(path)
 

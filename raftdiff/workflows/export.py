@@ -309,7 +309,7 @@ def export_merged(
             if triggers := combine_triggers([config.triggers, read_base_triggers(config.model)]):
                 (staging / TRIGGERS_FILE).write_text(json.dumps(triggers), encoding="utf-8")
         else:
-            merged.save_pretrained(staging)
+            merged.save_pretrained(staging, revision=config.model.revision)
         saved_model = ModelConfig(modality=config.model.modality, path=str(staging), dtype=dtype)
         difference = _compare_with_saved(merged, saved_model)
     if difference:

@@ -17,7 +17,7 @@ from raftdiff.core.types import Prompt, Sample
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.principles import Principle
 from raftdiff.reward_models.judges.judge import Judge, Question, build_judge
-from support.inference_servers import convert_smollm_to_gguf, run_llama_server, run_transformers_serve
+from support.inference_servers import convert_to_gguf, run_llama_server, run_transformers_serve
 from support.tiny_text import make_text_config, make_text_run
 
 pytestmark = pytest.mark.servers
@@ -58,8 +58,7 @@ def short_teacher_probes(monkeypatch) -> None:
 @pytest.fixture(scope="module")
 def llama_server(model_folder, tmp_path_factory) -> Iterator[dict[str, str]]:
     folder = tmp_path_factory.mktemp("llama")
-    model_file = folder / "model.gguf"
-    convert_smollm_to_gguf(model_folder, model_file)
+    model_file = convert_to_gguf("convert_hf_to_gguf.py", model_folder, folder / "model.gguf")
     with run_llama_server(model_file, folder / "server.log") as url:
         yield {"base_url": url, "model": MODEL}
     model_file.unlink()  # pytest keeps its folders, and this is 0.5 GB

@@ -283,7 +283,8 @@ def export_merged(
         pipeline: the run's loaded base model, or a pair of a language model and its tokenizer. It is copied.
 
     Returns:
-        A folder that diffusers or transformers loads with `from_pretrained`, without peft.
+        A folder that diffusers or transformers loads with `from_pretrained`, without peft. Ollama and llama.cpp's
+        converter read that of a language model too.
 
     Raises:
         ConfigError: the run is a full fine-tune, or `output` exists and is not an earlier export.

@@ -57,7 +57,6 @@ def compute_log_probs(model: LanguageModel, questions: Sequence[str]) -> torch.T
 
 
 def assert_log_probs(url: str, expected_BK: torch.Tensor, questions: Sequence[str] = QUESTIONS) -> None:
-    print("DIFF", (request_log_probs(url, questions) - expected_BK).abs().amax(1))
     torch.testing.assert_close(request_log_probs(url, questions), expected_BK, atol=TOLERANCE, rtol=0)
 
 
@@ -97,20 +96,24 @@ def trained_BK(folder) -> torch.Tensor:
         evaluation={"seeds_per_prompt": 1, "other_prompts": []},
     )
     trained_BK = compute_log_probs(result.pipeline, QUESTIONS)
-    print("CHANGE", (trained_BK - base_BK).abs().amax(1))
     assert (trained_BK - base_BK).abs().max() > 10 * TOLERANCE, "the base model would pass these tests"
     return trained_BK
 
 
 @pytest.fixture(scope="module")
-def lora_file(folder, trained_BK) -> Path:
-    return convert_to_gguf("convert_lora_to_gguf.py", folder / "run" / "lora", folder / "lora.gguf")
+def base_folder() -> Path:
+    return Path(snapshot_download(MODEL, allow_patterns=["*.json", "*.safetensors"]))
 
 
 @pytest.fixture(scope="module")
-def base_file(folder) -> Path:
-    base = snapshot_download(MODEL, allow_patterns=["*.json", "*.safetensors"])
-    return convert_to_gguf("convert_hf_to_gguf.py", Path(base), folder / "base.gguf")
+def lora_file(folder, base_folder, trained_BK) -> Path:
+    lora = folder / "run" / "lora"
+    return convert_to_gguf("convert_lora_to_gguf.py", lora, folder / "lora.gguf", "--base", str(base_folder))
+
+
+@pytest.fixture(scope="module")
+def base_file(folder, base_folder) -> Path:
+    return convert_to_gguf("convert_hf_to_gguf.py", base_folder, folder / "base.gguf")
 
 
 @pytest.fixture(scope="module")
@@ -147,12 +150,11 @@ def test_ollama_imports_merged_folder_and_finds_its_template(folder, merged_fold
     modelfile, _ = read_modelfile(str(merged_folder)).split("TEMPLATE")
     with run_ollama("trained", modelfile, folder) as url:
         # Ollama's importer does not know this tokenizer, and splits the last question differently.
-        print("LAST", request_log_probs(url, QUESTIONS) - trained_BK)
         assert_log_probs(url, trained_BK[:-1], QUESTIONS[:-1])
 
 
 SENTENCE = "the quick brown fox jumps over the lazy dog"
-TINY_QUESTIONS = [" ".join([SENTENCE] * 3) + "<|end|>"]
+TINY_QUESTIONS = [" ".join([SENTENCE] * 3) + "<|end|>", "the fox"]  # RoPE matters for the first, BOS for the second
 
 
 @pytest.fixture(scope="module")
@@ -166,6 +168,7 @@ def tiny_model(tmp_path_factory) -> LanguageModel:
         vocab_size=300,
         byte_fallback=True,
         normalization_rule_name="identity",
+        minloglevel=2,
     )
     tokenizer_config = {"tokenizer_class": "LlamaTokenizer", "add_bos_token": True}
     tokenizer_config["chat_template"] = "{{ messages[0].content }}"

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors import safe_open
+from safetensors.torch import save_file
 
 from raftdiff.core.errors import ConfigError, ResumeError, RunLockedError, StorageError, WeightsError
 from raftdiff.runtime.optimizer import get_optimizer_tensors, load_optimizer_tensors
@@ -254,6 +255,18 @@ def test_tensor_files_have_default_permissions(tmp_path):
     finally:
         os.umask(previous_umask)
     assert stat.S_IMODE((saved.folder / "adapter.safetensors").stat().st_mode) == 0o640
+
+
+@pytest.mark.posix
+def test_published_weights_of_other_libraries_have_default_permissions(tmp_path):
+    previous_umask = os.umask(0o027)
+    try:
+        with files.publish_folder(tmp_path / "model") as staging:
+            (staging / "unet").mkdir()
+            save_file({"weight": torch.zeros(1)}, staging / "unet" / "model.safetensors")
+    finally:
+        os.umask(previous_umask)
+    assert stat.S_IMODE((tmp_path / "model" / "unet" / "model.safetensors").stat().st_mode) == 0o640
 
 
 def test_sorting_header_keeps_metadata_and_tensors(tmp_path):

@@ -65,11 +65,11 @@ def run_ollama(name: str, modelfile: str, folder: Path) -> Iterator[str]:
             yield f"{url}/v1"
 
 
-def convert_to_gguf(script: str, source: Path, target: Path) -> Path:
+def convert_to_gguf(script: str, source: Path, target: Path, *options: str) -> Path:
     """Write `target` in fp32 with one of llama.cpp's converters, and the version of transformers that it pins."""
     assert CONVERTERS.is_dir(), "llama.cpp's converters are not installed: run `make test-servers`"
     command = [sys.executable, str(CONVERTERS / script), str(source), "--outfile", str(target), "--outtype", "f32"]
-    _run(command, os.environ | {"PYTHONPATH": str(CONVERTERS / "site-packages")})
+    _run([*command, *options], os.environ | {"PYTHONPATH": str(CONVERTERS / "site-packages")})
     return target
 
 

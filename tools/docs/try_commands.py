@@ -51,6 +51,7 @@ PARSED_ALONE = {
     r"plan --preset \S+ --probe": "it downloads a large model, and needs a GPU",
     r"--judge endpoint|runs/mine\b": "it needs a server",
     r"--model\.path=models/": "it needs the files of ComfyUI",
+    r"export runs/my-model\b": "it needs the hub, and `make test-servers` covers it",
     r"--model \./my-|train (style|try)\.yaml|preferences\.parquet": "it needs your own model, LoRA or votes",
 }
 SMALL = "--rounds=1 --prompts.per-round=32 --sampling.samples-per-prompt=4 --training.steps=1 --tracker=none"

@@ -266,7 +266,8 @@ class RewardConfig(ShorthandConfig):
     """A registered reward (`raftdiff list`), or with --allow-code a function or a class: `file.py:name` or
     `module:name`."""
     weight: float = 1.0
-    """Weight in the combined reward. With 0 the reward is measured and reported, but not trained on."""
+    """Weight in the combined reward. With 0 the reward is only shown: it is not trained on, and never judges
+    the model."""
     options: Options = {}
     """Arguments of the reward, such as `model: ViT-L-14-quickgelu` for `clip`."""
     label: str | None = None
@@ -557,8 +558,8 @@ class EvaluationConfig(BaseConfig):
     """Names of rewards that may fall. The verdict names their loss, but does not call the model over-optimized."""
     held_out_rewards: RewardConfigList = []
     """Rewards that are measured but never trained on. If one falls while the trained reward rises, the reward is being
-    hacked. With a negative `weight`, lower is better. Statistics such as `jpeg` are only shown
-    (docs/troubleshooting.md#reward-hacking)."""
+    hacked. With a negative `weight`, lower is better. Those with a `weight` of 0, and statistics such as `jpeg`, are
+    only shown (docs/troubleshooting.md#reward-hacking)."""
     guidance_scales: Annotated[OneOrMany[NonNegativeFloat], IMAGE_ONLY] = []
     """Guidance scales to evaluate at; the sampling scale if empty. The first one decides which round is the best,
     and the verdict reads all."""

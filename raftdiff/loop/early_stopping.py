@@ -31,6 +31,7 @@ MAX_SETBACKS = 2  # times that a run goes back, before it stops
 MIN_COUNT_TO_ACT = 12  # evaluation prompts; fewer are too little evidence to give up training for
 NO_SIGNAL_PATIENCE = 3  # evaluations
 NO_SIGNAL = "the reward gives no signal: its held-out evaluations exclude a useful gain in the remaining rounds"
+ALREADY_MET = "every sample earns the reward, so there is nothing to learn"
 
 
 class Decision(NamedTuple):
@@ -65,7 +66,8 @@ def decide(config: RunConfig, reports: Sequence[RoundReport]) -> Decision:
             return Decision("go back", reason, advice, best_round)
         return Decision("stop", f"{reason} (evaluation.early_stopping)")
     if _lacks_signal(history, num_rounds_left=config.rounds - last_round):
-        return Decision("stop", f"{NO_SIGNAL} (evaluation.early_stopping)")
+        reason = ALREADY_MET if history.is_objective_met(last_round) else NO_SIGNAL
+        return Decision("stop", f"{reason} (evaluation.early_stopping)")
     return Decision("continue")
 
 
@@ -88,6 +90,8 @@ def _lacks_signal(history: History, num_rounds_left: int) -> bool:
     if history.base.is_offline or len(history.rounds) < NO_SIGNAL_PATIENCE:
         return False
     if any(history.evaluations[round].gains["reward"].low > 0 for round in history.rounds):
+        return False
+    if any(history.list_new_successes(round) for round in history.rounds):
         return False
     if history.useful_gain == 0:  # successes can be too rare for an evaluation, so no sample at all may have had one
         has_varied = not all(moments.is_constant for moments in history.reports[-1].moments.values())

@@ -9,7 +9,7 @@ from functools import partial
 
 import torch
 
-from raftdiff.core.policy import Policy, TextPolicy
+from raftdiff.core.policy import Policy, Sampler, TextPolicy
 from raftdiff.core.types import Sample, ScoredSample, TrainingNoise
 from raftdiff.functional.seeds import derive_sample_seed
 from raftdiff.runtime.batches import group_indices
@@ -59,7 +59,7 @@ def estimate_log_ratios(policy: Policy, samples: Sequence[Sample], noise: Traini
 
 @torch.no_grad()
 def compute_text_log_ratios(
-    context: Context, policy: Policy, samples: Sequence[Sample], *, is_base: bool
+    context: Context, policy: Sampler, samples: Sequence[Sample], *, is_base: bool
 ) -> list[float]:
     """Compute log p(text) - log p_reference(text) of texts that the policy sampled. All processes must call this.
 
@@ -67,7 +67,7 @@ def compute_text_log_ratios(
     KL(p || p_reference).
 
     Returns:
-        The log-ratio of each sample in nats, or an empty list if the policy does not generate text.
+        The log-ratio of each sample in nats, or an empty list unless the model is a `TextPolicy`.
     """
     if not isinstance(policy, TextPolicy):
         return []

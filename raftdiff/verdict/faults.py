@@ -10,7 +10,7 @@ import math
 from functools import partial
 from typing import Literal, NamedTuple
 
-from .health import compute_change, compute_diversity_ratio, list_defects
+from .health import compute_change, compute_diversity_ratio, describe_unscored, list_defects
 from .history import SMALL_EFFECT, History
 
 MIN_CHANGE = 0.1  # of the difference between two seeds (benchmarks/log.md, "Limits of the verdict")
@@ -68,8 +68,18 @@ def find_large_loss(history: History, round: int) -> Fault | None:
     return None
 
 
+def find_unscored(history: History, round: int) -> dict[str, str]:
+    """Return a clause for each reward that fails far more often than on the base model's samples, by its name."""
+    # Several rewards can each fail on a few samples, all of which then lack the combined reward.
+    for names in (history.rewards, ["reward"]):
+        clauses = {name: describe_unscored(history.evaluations[round], history.base, name) for name in names}
+        if unscored := {name: clause for name, clause in clauses.items() if clause}:
+            return unscored
+    return {}
+
+
 def _find_fall_from_peak(history: History, round: int) -> Fault | None:
-    judges = history.base.judges
+    judges = history.judges
     for name in judges:
         if name in history.config.evaluation.accepted_losses:
             continue

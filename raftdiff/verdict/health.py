@@ -138,13 +138,13 @@ def list_defects(evaluation: Evaluation, base: Evaluation) -> list[str]:
     return defects
 
 
-def describe_unscored(evaluation: Evaluation, base: Evaluation) -> str | None:
-    """Return a clause for the user if far more samples lack a combined reward. They may be the model's worst."""
+def describe_unscored(evaluation: Evaluation, base: Evaluation, name: str) -> str | None:
+    """Return a clause for the user if far more samples lack the score of a reward. They may be the model's worst."""
     total = count_samples(evaluation)
-    count, base_count = (sum(map(math.isnan, side.per_sample.get("reward", ()))) for side in (evaluation, base))
+    count, base_count = (sum(map(math.isnan, side.per_sample.get(name, ()))) for side in (evaluation, base))
     if not _has_risen(count, base_count, total, MAX_UNSCORED_RISE):
         return None
-    return f"{count} of {total} samples could not be scored (base model: {base_count})"
+    return f"{count} of {total} samples could not be scored by {name} (base model: {base_count})"
 
 
 def describe_truncation(evaluation: Evaluation, base: Evaluation) -> str | None:

@@ -103,20 +103,10 @@ class History:
 
     @property
     def useful_gain(self) -> float:
-        """The least gain that matters, in the unit of the objective.
-
-        It is 0 if a round earns a reward that the base model never does, because any success is then beyond its range.
-        """
+        """The least gain that matters, in the unit of the objective. 0 if the base model's scores do not vary."""
         if self.objective == HELD_OUT_PAIRS:
             return SMALL_EFFECT * PAIR_STD
-        if any(self._is_newly_earned(name) for name in self.rewards if name in self.config.trained_rewards):
-            return 0.0
         return self.compute_useful_change("reward")
-
-    def _is_newly_earned(self, name: str) -> bool:
-        if self.compute_useful_change(name) > 0:
-            return False
-        return any(self.orient(name, self.compare(name, round)).mean > 0 for round in self.rounds)
 
     def compute_useful_change(self, name: str) -> float:
         """Return the least change in a reward that matters, from the std of the base model's scores. It may be 0."""
@@ -128,9 +118,22 @@ class History:
         return next((name for name in ("reward", HELD_OUT_PAIRS) if name in self.base.metrics), None)
 
     @property
+    def trained_rewards(self) -> list[str]:
+        """The names of the trained rewards that these evaluations have measured."""
+        return [name for name in self.config.trained_rewards if name in self.base.per_sample]
+
+    @property
+    def judges(self) -> list[str]:
+        """The names of the held-out rewards that judge the model. One with a weight of 0 is only shown."""
+        config = self.config
+        rewards = (*config.rewards, *config.evaluation.held_out_rewards)
+        unweighted = {reward.reported_name for reward in rewards if not reward.weight}  # judges in runs before 0.8.0
+        return [name for name in self.base.judges if name in self.base.per_sample and name not in unweighted]
+
+    @property
     def rewards(self) -> list[str]:
-        """The names of the rewards that have a weight or judge the model."""
-        return [name for name in (*self.config.trained_rewards, *self.base.judges) if name in self.base.per_sample]
+        """The names of the rewards that the verdict rests on."""
+        return [*self.trained_rewards, *self.judges]
 
     @property
     def min_diversity(self) -> float:
@@ -228,7 +231,41 @@ class History:
 
     def rules_out_gain(self, round: int) -> bool:
         """Return whether the gain in the objective is too small to matter, and no single reward makes up for that."""
-        return self.compare(self.objective, round).high < self.useful_gain and not self.list_useful_gains(round)
+        is_small = self.is_objective_met(round) or self.compare(self.objective, round).high < self.useful_gain
+        return is_small and not self.list_useful_gains(round)
+
+    def is_worse(self, round: int) -> bool:
+        """Return whether the objective is significantly below the base model's, by an amount that may matter."""
+        gain = self.compare(self.objective, round)
+        return gain.high < 0 and -gain.low >= self.useful_gain
+
+    def list_new_successes(self, round: int) -> list[str]:
+        """Return the trained rewards that a round earns at least once, and the base model never."""
+        constant = [name for name in self.trained_rewards if self.compute_useful_change(name) == 0]
+        return [name for name in constant if self.orient(name, self.compare(name, round)).mean > 0]
+
+    def find_constant_score(self, name: str, round: int) -> float | None:
+        """Return the score of a reward if it is the same for all samples of a round and of the base model."""
+        scores = (*self.base.per_sample[name], *self.evaluations[round].per_sample[name])
+        distinct = {score for score in scores if not math.isnan(score)}
+        return distinct.pop() if len(distinct) == 1 else None
+
+    def list_met_rewards(self, round: int) -> list[str]:
+        """Return the trained rewards that every sample of both models earns, and the penalties that none incurs.
+
+        A reward has no known maximum, so one that is always 0 counts as never earned, and may still have rare
+        successes.
+        """
+        met = []
+        for name in self.trained_rewards:
+            score = self.find_constant_score(name, round)
+            if score is not None and (score <= 0 if name in self.config.penalties else score > 0):
+                met.append(name)
+        return met
+
+    def is_objective_met(self, round: int) -> bool:
+        """Return whether all trained rewards are among `list_met_rewards`."""
+        return bool(self.trained_rewards) and self.list_met_rewards(round) == self.trained_rewards
 
     def compute_effect_size(self, name: str, round: int, reference: int = 0) -> float:
         """Return the absolute change of a reward from another round, in the larger of the two models' stds."""
@@ -240,18 +277,22 @@ class History:
         """Classify the trend of a metric, after at least one round. Changes within its interval do not count.
 
         Args:
-            name: the metric. For a penalty, lower values count as higher.
+            name: the metric.
             patience: the number of recent evaluations that are compared with the earlier ones.
 
         Returns:
             `falls` if the last evaluation is below the best, `rises` if one of the last `patience` evaluations is above
-            all earlier ones, and otherwise `stalls`.
+            all earlier ones, and otherwise `stalls`. A penalty is best at its lowest, so it `rises` from there, and
+            `falls` below all earlier ones.
         """
+        is_penalty = name in self.config.penalties
         means, half_width = self._get_curve(name)
         if means[-1] < max(means) - half_width:
-            return "falls"
+            return "rises" if is_penalty else "falls"
         num_recent = min(patience, len(self.rounds))
-        return "rises" if max(means[-num_recent:]) - max(means[:-num_recent]) > half_width else "stalls"
+        if max(means[-num_recent:]) - max(means[:-num_recent]) > half_width:
+            return "falls" if is_penalty else "rises"
+        return "stalls"
 
     def _get_curve(self, name: str) -> tuple[list[float], float]:
         """Return the means of a metric, signed so that higher is better, and the half-width of its last gain."""

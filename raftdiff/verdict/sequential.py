@@ -2,6 +2,10 @@
 
 It is a group sequential test with the Haybittle-Peto boundary (Haybittle, 1971; Peto et al., 1976). An early look ends
 it only on overwhelming evidence, so that the last look can use the usual 95% interval.
+
+All parts follow the same rules, at every guidance scale. A part takes further seeds while the gain is open. If there is
+a gain, it also takes them while a reward seems to have fallen, and while the objective may be worse at another guidance
+scale or size. Broken or collapsed samples end it.
 """
 
 from __future__ import annotations
@@ -19,6 +23,7 @@ EARLY_LEVEL = 0.998  # of the interval that ends the test before its last look
 MAX_SEED_FACTOR = 3.5  # 7 seeds of 48 prompts find a useful gain in 4 of 5 runs (docs/results.md#error-rates)
 OTHER_PROMPT_SEEDS = 2  # at the first look, at most
 FULL_SIZE_SEED_FACTOR = 2  # its images cost the most
+MIN_SUSPECTED_LOSS = 0.4  # of a useful change. Without it, half of all sound models would take further seeds
 MIN_OTHER_PROMPTS = 12  # for further looks. Fewer would not show a small loss with any number of seeds
 
 
@@ -81,47 +86,80 @@ def choose_next_look(
         config: the settings of the run.
         part: the part of the final evaluation.
         latest: its latest look.
-        held_out: the last look at the part `held-out`. Without a gain there, the full size has none to confirm.
+        held_out: the last look at the part `held-out`. Without a gain there, no harm can change the advice.
     """
-    evidence = History.from_pair(config, latest)
     round = latest.round
-    if find_sample_fault(evidence, round):
+    scales = [History.from_pair(config, latest, index) for index in range(len(latest.base))]
+    first, *other_scales = scales
+    list_part_looks = {"held-out": list_looks, "full-size": list_full_size_looks, "other-prompts": list_other_looks}
+    later_looks = [
+        seeds for seeds in list_part_looks[part](config, first.num_prompts) if seeds > latest.seeds_per_prompt
+    ]
+    if not later_looks or any(find_sample_fault(evidence, round) for evidence in scales):
         return None
+
     if part == "held-out":
-        looks = list_looks(config, evidence.num_prompts)
-        is_open = bool(looks) and _is_gain_open(evidence, round)
-    elif part == "full-size":
-        looks = list_full_size_looks(config, evidence.num_prompts)
-        has_gain = held_out is None or _has_gain(History.from_pair(config, held_out), round)
-        is_open = len(looks) > 1 and has_gain and not evidence.rules_out_gain(round) and not keeps_gain(evidence, round)
-    else:
-        looks = list_other_looks(config, evidence.num_prompts)
-        is_open = any(_is_loss_open(evidence, round, name) for name in evidence.rewards)
-    later_looks = [num_seeds for num_seeds in looks if num_seeds > latest.seeds_per_prompt]
-    return later_looks[0] if is_open and later_looks else None
+        held_out = latest
+        if _is_gain_open(first, round):
+            return later_looks[0]
+    if held_out is not None and _lacks_gain(History.from_pair(config, held_out), round):
+        return None
+    if part == "full-size" and first.objective and first.rules_out_gain(round):
+        return later_looks[0] if _is_success_open(first, round) else None
+    unconfirmed = scales if part == "full-size" else other_scales
+    is_open = any(_may_be_worse(evidence, round) for evidence in unconfirmed) or any(
+        _is_loss_open(evidence, round, name) for evidence in scales for name in evidence.rewards
+    )
+    return later_looks[0] if is_open else None
+
+
+def excludes_loss(evidence: History, round: int) -> bool:
+    """Return whether the interval of the objective excludes a loss of half a useful gain.
+
+    It is a test of non-inferiority, because a second proof of the gain would take as many seeds as the first.
+    """
+    return evidence.compare(evidence.objective, round).low > -evidence.useful_gain / 2
 
 
 def keeps_gain(evidence: History, round: int) -> bool:
-    """Return whether a model that gains at the training size passes at the full size.
-
-    It is a test of non-inferiority, because a second proof of the gain would take as many seeds as the first. The
-    interval must reach a useful gain, and exclude a loss of half that size.
-    """
-    gain = evidence.compare(evidence.objective, round)
-    return gain.low > -evidence.useful_gain / 2 and not evidence.rules_out_gain(round)
+    """Return whether a model that gains at the training size passes at the full size, where it needs a gain too."""
+    return excludes_loss(evidence, round) and not evidence.rules_out_gain(round)
 
 
-def _has_gain(evidence: History, round: int) -> bool:
-    return evidence.compare_at_level("reward", round, level=CONFIDENCE_LEVEL).low > 0
+def _lacks_gain(evidence: History, round: int) -> bool:
+    if evidence.objective != "reward":
+        return False
+    return not evidence.compare_at_level("reward", round, level=CONFIDENCE_LEVEL).low > 0 or evidence.rules_out_gain(
+        round
+    )
 
 
 def _is_gain_open(evidence: History, round: int) -> bool:
-    """Return whether the objective may have no gain, and may have a useful one."""
+    """Return whether the model may have no gain, and may have a useful one."""
+    if evidence.is_objective_met(round):
+        return False
     gain = evidence.compare_at_level("reward", round, level=EARLY_LEVEL)
-    return gain.low <= 0 and gain.high >= evidence.useful_gain
+    if gain.high >= evidence.useful_gain:
+        return gain.low <= 0
+    return _is_success_open(evidence, round)
+
+
+def _is_success_open(evidence: History, round: int) -> bool:
+    """Return whether the model has earned a reward that the base model never does, which may still be chance."""
+    gains = [evidence.compare_at_level(name, round, level=EARLY_LEVEL) for name in evidence.list_new_successes(round)]
+    return any(not gain.excludes_zero for gain in gains)
 
 
 def _is_loss_open(evidence: History, round: int, name: str) -> bool:
-    """Return whether a reward is worse on average, which may be chance, and may be a loss that matters."""
+    """Return whether a reward seems to have fallen, which may be chance, and may be a loss that matters."""
+    if name in evidence.config.evaluation.accepted_losses:
+        return False
     gain = evidence.orient(name, evidence.compare_at_level(name, round, level=EARLY_LEVEL))
-    return gain.mean < 0 and not gain.excludes_zero and -gain.low >= evidence.compute_useful_change(name)
+    useful_change = evidence.compute_useful_change(name)
+    return -gain.mean > MIN_SUSPECTED_LOSS * useful_change and not gain.excludes_zero and -gain.low >= useful_change
+
+
+def _may_be_worse(evidence: History, round: int) -> bool:
+    """Return whether a loss in the objective is neither certain nor excluded."""
+    is_certain = evidence.compare_at_level("reward", round, level=EARLY_LEVEL).high < 0
+    return not is_certain and not excludes_loss(evidence, round)

@@ -11,6 +11,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
+import numpy as np
+
 from raftdiff.config.run_commands import format_evaluate, format_resume
 from raftdiff.config.schema import PREFERENCE_REWARD, RunConfig
 from raftdiff.core.types import BlindTest, FinalPart, PairedEvaluation, RoundReport
@@ -26,14 +28,15 @@ from .advice import (
 )
 from .choice import correct_for_choice
 from .evaluation import HELD_OUT_PAIRS
-from .faults import Fault, choose_export_round, find_fault, find_large_loss, has_changed
-from .health import compute_change, compute_diversity_ratio, describe_truncation, describe_unscored, list_defects
+from .faults import Fault, choose_export_round, find_fault, find_large_loss, find_unscored, has_changed
+from .health import compute_change, compute_diversity_ratio, describe_truncation, list_defects
 from .history import History
-from .sequential import keeps_gain
+from .sequential import count_observations, excludes_loss, keeps_gain
 from .wording import (
     describe_gain,
     describe_other_prompts,
     describe_rewards,
+    describe_sole_evidence,
     format_changes,
     join_names,
     list_gains,
@@ -75,7 +78,8 @@ LOST_BLIND_TEST = "Do not use {model}, because it lost your blind votes"
 NEEDS_BLIND_TEST = "Judge {model} in a blind test, because only your votes can tell whether it is better"
 TOO_FEW_SCORES = "Judge {model} yourself, because there are too few scores to tell"
 TOO_SMALL = "There is no reason to use {model}, because its gain is real, but too small to matter"
-WITHOUT_GAINS = (LOST_BLIND_TEST, NEEDS_BLIND_TEST, TOO_FEW_SCORES, TOO_SMALL)
+ALREADY_MET = "There is no reason to use {model}, because the reward is already met, and there is nothing to learn"
+WITHOUT_GAINS = (LOST_BLIND_TEST, NEEDS_BLIND_TEST, TOO_FEW_SCORES, TOO_SMALL, ALREADY_MET)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,7 +94,8 @@ class Verdict:
     round: int
     """The round of the model. 0 if only the base model has been evaluated."""
     summary: str = ""
-    """One plain sentence: whether to use the model, what got better or worse, and which trained reward did not move."""
+    """One plain sentence: whether to use the model, what got better or worse, and which trained reward did not move.
+    If no held-out reward has checked a gain, it says so, and refers to the samples."""
     message: str
     """The findings, in a few sentences for the user."""
     advice: str = ""
@@ -175,17 +180,22 @@ def judge_model(
     if "other-prompts" in final:  # a loss there changes no verdict, because a LoRA may be for a special purpose
         elsewhere[ON_OTHER_PROMPTS] = History.from_pair(config, final["other-prompts"])
 
+    has_run = bool(history.reports)
+    subject = f"Round {round}" if has_run else _name_model(config).replace("this", "This")
     if problems and SEVERITY[problems[0][1].kind] > SEVERITY[main.kind]:
         use, decisive = problems.pop(0)
-        summary = _summarize(use.evidence, round, decisive, elsewhere, where=f" at {use.name}")
+        summary = _summarize(use.evidence, round, decisive, elsewhere, where=f" at {use.name}", has_run=has_run)
         sentences = [
-            f"Round {round} is {decisive.kind} at {use.name}: {decisive.reason}.",
+            f"{subject} is {decisive.kind} at {use.name}: {decisive.reason}.",
             f"At {use.main_name}, {main.reason}.",
         ]
     else:
         decisive = main
-        summary = _summarize(evidence, round, main, elsewhere)
-        sentences = [f"Round {round} is {main.kind}: {main.reason}."]
+        has_trade_off = any(finding.recommendation == TRADE_OFF for _, finding in problems)
+        if main.kind == "healthy" and not main.recommendation and has_trade_off:
+            decisive = main._replace(recommendation=TRADE_OFF)
+        summary = _summarize(evidence, round, decisive, elsewhere, has_run=has_run)
+        sentences = [f"{subject} is {main.kind}: {main.reason}."]
     if main.kind != "unchanged":
         sentences += describe_rewards(evidence, round)
         sentences += _list_cautions(evidence, round, decisive)
@@ -195,20 +205,29 @@ def judge_model(
     if shortcuts := _list_shortcuts(config, final):
         sentences.append(f"It was evaluated only with {' and '.join(shortcuts)}.")
     message = " ".join(sentences)
-    advice = decisive.advice if history.reports else _advise_without_run(decisive)
+    advice = decisive.advice if has_run else _advise_without_run(evidence, round, decisive)
     return Verdict(kind=decisive.kind, round=round, summary=f"{summary}.", message=message, advice=advice)
 
 
+def _name_model(config: RunConfig) -> str:
+    return "this model" if config.adapter.method == "full" else "this LoRA"
+
+
 def _summarize(
-    evidence: History, round: int, finding: Finding, elsewhere: Mapping[str, History], where: str = ""
+    evidence: History, round: int, finding: Finding, elsewhere: Mapping[str, History], where: str = "", *, has_run: bool
 ) -> str:
     """Return `Verdict.summary` without its period. `where` names the size or scale, unless it is the main one."""
-    model = "this model" if evidence.config.adapter.method == "full" else "this LoRA"
-    recommendation = (finding.recommendation or RECOMMENDATIONS[finding.kind]).format(model=model + where)
+    template = finding.recommendation or RECOMMENDATIONS[finding.kind]
+    recommendation = template.format(model=_name_model(evidence.config) + where)
     if finding.kind == "unchanged":
         return recommendation
     if finding.kind in ("collapsed", "broken"):  # the rewards say nothing about such samples
         return f"{recommendation}: {finding.reason}"
+    is_recommended_by_scores = finding.kind == "healthy" and template != WON_BLIND_TEST
+    if is_recommended_by_scores and not _list_checking_judges(evidence, round):
+        samples = f"its {evidence.base.modality}s{' in the report' if has_run else ''}"
+        conjunction = "and" if template == TRADE_OFF else "only if"
+        recommendation += f" {conjunction} {samples} look right, because {describe_sole_evidence(evidence)}"
 
     losses = list_losses(evidence, round)
     clauses = list(losses)
@@ -216,15 +235,26 @@ def _summarize(
         gains = list_gains(evidence, round, is_healthy=finding.kind == "healthy")
         clauses = [*gains, *losses, *list_unmoved(evidence, round)]
     for place, other in elsewhere.items():
-        if further := [loss for loss in list_losses(other, round) if loss not in losses]:
+        further = [loss for loss in list_losses(other, round) if loss not in losses]
+        needs_confirmation = is_recommended_by_scores and place != ON_OTHER_PROMPTS and other.objective == "reward"
+        if needs_confirmation and not keeps_gain(other, round):
+            further.insert(0, "it has no clear gain")
+        if further:
             clauses.append(f"{place}, {' and '.join(further)}")
     return f"{recommendation}: {'; '.join(clauses)}" if clauses else recommendation
+
+
+def _list_checking_judges(evidence: History, round: int) -> list[str]:
+    """Return the held-out rewards that have scored enough prompts to show a loss."""
+    return [name for name in evidence.judges if evidence.compare(name, round).count >= MIN_COUNT]
 
 
 def _classify(evidence: History, round: int, history: History) -> Finding:
     """Judge a round by its evaluation at the training size and the first guidance scale."""
     if fault := find_fault(evidence, round):
         return Finding(fault.kind, fault.reason, _advise_on_fault(evidence, round, fault, history))
+    if evidence.is_objective_met(round) and evidence.rules_out_gain(round) and not _find_objection(evidence, round):
+        return _classify_met_reward(evidence, round)
     if not has_changed(evidence, round):
         change = compute_change(evidence.evaluations[round], evidence.base)
         reason = f"its samples differ from the base model's by only {change:.0%} of the difference between two seeds"
@@ -245,23 +275,36 @@ def _classify(evidence: History, round: int, history: History) -> Finding:
     return finding._replace(advice=" ".join(remarks), recommendation=TRADE_OFF if fallen else "")
 
 
+def _classify_met_reward(evidence: History, round: int) -> Finding:
+    scores = [f"{evidence.find_constant_score(name, round):g} in {name}" for name in evidence.trained_rewards]
+    reason = f"every sample scores {join_names(scores)}, as those of the base model do"
+    advice = "Choose harder prompts, or a stricter reward. If a better score is possible, reward steps towards it."
+    return Finding("unimproved" if has_changed(evidence, round) else "unchanged", reason, advice, ALREADY_MET)
+
+
+def _find_objection(evidence: History, round: int) -> Finding | None:
+    """Check a model without a fault for harm, and for rewards that fail on it. It is the same at any size and scale."""
+    reason = describe_gain(evidence, evidence.compare(evidence.objective, round))
+    if evidence.is_worse(round):
+        return Finding("unimproved", f"{reason}, which is significantly worse", recommendation=WORSE_OVERALL)
+    if loss := find_large_loss(evidence, round):
+        return Finding("unimproved", f"{reason}, and {loss.reason}", recommendation=WORSE_OVERALL)
+    if unscored := find_unscored(evidence, round):
+        advice = f"Check why the reward fails, and then run `{format_evaluate(evidence.config)}`."
+        return Finding("inconclusive", f"{reason}, but {', and '.join(unscored.values())}", advice, TOO_FEW_SCORES)
+    return None
+
+
 def _classify_gain(evidence: History, round: int, history: History) -> Finding:
     """Judge the objective of a model that has changed and has no fault."""
     if evidence.objective is None:
         advice = "Compare the samples in the report, or add a reward to judge them."
         return Finding("inconclusive", "no reward or held-out pair measures whether it is better", advice, NO_OBJECTIVE)
+    if objection := _find_objection(evidence, round):
+        return objection._replace(advice=objection.advice or _advise_smaller_steps(history, round))
+
     gain = evidence.compare(evidence.objective, round)
     reason = describe_gain(evidence, gain)
-    if gain.high < 0 and -gain.low >= evidence.useful_gain:
-        advice = _advise_smaller_steps(history, round)
-        return Finding("unimproved", f"{reason}, which is significantly worse", advice, WORSE_OVERALL)
-    if loss := find_large_loss(evidence, round):
-        advice = _advise_smaller_steps(history, round)
-        return Finding("unimproved", f"{reason}, and {loss.reason}", advice, WORSE_OVERALL)
-    if unscored := describe_unscored(evidence.evaluations[round], evidence.base):
-        advice = f"Check why the reward fails, and then run `{format_evaluate(evidence.config)}`."
-        return Finding("inconclusive", f"{reason}, but {unscored}", advice, TOO_FEW_SCORES)
-
     if gain.count >= MIN_COUNT and evidence.rules_out_gain(round):
         advice = _advise_on_no_gain(history)
         if gain.low > 0:
@@ -301,13 +344,18 @@ def _needs_blind_votes(evidence: History) -> bool:
     heads = [reward for reward in config.rewards if reward.weight and reward.name == PREFERENCE_REWARD]
     if not heads or config.model.modality != "image":
         return False
-    return config.vote_reward in heads or not evidence.base.judges
+    return config.vote_reward in heads or not evidence.judges
 
 
 def _list_cautions(evidence: History, round: int, finding: Finding) -> list[str]:
     cautions = []
-    if finding.kind == "healthy" and finding.recommendation != WON_BLIND_TEST and not evidence.base.judges:
-        cautions.append("There is no held-out reward to confirm the gain.")
+    if finding.kind == "healthy" and finding.recommendation != WON_BLIND_TEST:
+        judges = _list_checking_judges(evidence, round)
+        risen, fallen = evidence.list_changed_rewards(round)
+        if not judges:
+            cautions.append("There is no held-out reward to confirm the gain.")
+        elif unmoved := [name for name in judges if name not in risen + fallen]:
+            cautions.append(f"Held out, and neither better nor worse: {', '.join(unmoved)}.")
     if finding.kind not in ("broken", "collapsed"):
         cautions += [f"{clause[0].upper()}{clause[1:]}." for clause in list_symptoms(evidence, round)]
     return cautions
@@ -353,20 +401,26 @@ def _classify_use(use: Use, round: int) -> Finding | None:
         return Finding(fault.kind, fault.reason, retrain)
 
     finding = Finding("healthy", "")
-    clauses = []
     gain = evidence.compare(evidence.objective, round)
-    if gain.high < 0 and -gain.low >= evidence.useful_gain:
-        finding = Finding("unimproved", "", retrain, WORSE_OVERALL)
-        clauses.append(f"{describe_gain(evidence, gain)}, which is significantly worse")
+    reason = describe_gain(evidence, gain)
+    compare = f"Compare the samples at {use.name} in the report."
+    num_observations = count_observations(evidence.num_prompts, evidence.seeds_per_prompt)
+    if evidence.objective and (objection := _find_objection(evidence, round)):
+        finding = objection._replace(advice=objection.advice or retrain)
+    elif evidence.objective and gain.count < MIN_COUNT <= num_observations:
+        finding = Finding("inconclusive", f"a sample of {gain.count} has scores", compare, TOO_FEW_SCORES)
     elif use.needs_gain and gain.count >= MIN_COUNT and evidence.rules_out_gain(round):
-        finding = Finding("unimproved", "", retrain)
-        clauses.append(f"{describe_gain(evidence, gain)}, which rules out a useful gain")
+        finding = Finding("unimproved", f"{reason}, which rules out a useful gain", retrain)
+    elif use.needs_gain and gain.count >= MIN_COUNT and not excludes_loss(evidence, round):
+        finding = Finding("inconclusive", f"{reason}, which may be chance", f"{compare} {retrain}")
     elif gain.count and not gain.excludes_zero:
-        if use.needs_gain and gain.count >= MIN_COUNT and not keeps_gain(evidence, round):
-            finding = Finding("inconclusive", "", f"Compare the samples at {use.name} in the report. {retrain}")
-        clauses.append(f"{describe_gain(evidence, gain)}, which may be chance")
+        finding = Finding("healthy", f"{reason}, which may be chance")
+
+    clauses = [finding.reason] if finding.reason else []
     if fallen := evidence.list_changed_rewards(round)[1]:
         clauses.append(f"it is worse in {format_changes(evidence, round, fallen)}")
+        if finding.kind == "healthy":
+            finding = finding._replace(recommendation=TRADE_OFF)
     clauses += list_symptoms(evidence, round)
     return finding._replace(reason=", and ".join(clauses)) if clauses else None
 
@@ -395,15 +449,22 @@ def advise_on_trade(config: RunConfig, fault: Fault) -> str:
     return f"To accept the loss in {join_names(fault.sacrificed)}, start a new run with {setting}."
 
 
-def _advise_without_run(finding: Finding) -> str:
-    """Advise the caller of `evaluate`, who has no run folder and no report, and may have trained in any way."""
+def _advise_without_run(evidence: History, round: int, finding: Finding) -> str:
+    """Advise on a model that has no run folder, and may have been trained in any way."""
     if finding.kind == "healthy":
         return ""
+    if finding.recommendation == ALREADY_MET:
+        return finding.advice
     if finding.kind == "inconclusive":
-        return "Compare the samples of both models yourself, or evaluate with more `prompts` and `seeds_per_prompt`."
+        return "Compare the samples of both models yourself, or evaluate with more prompts and seeds."
+    if compute_change(evidence.evaluations[round], evidence.base) == 0 and not evidence.base.is_offline:
+        return (
+            "The two models are the same, so train for longer. With `adapter.init_from`, both have that LoRA: to "
+            "judge it, set `adapter.reference: base`, or call `evaluate_lora`."
+        )
     if finding.kind in ("unchanged", "unimproved") and finding.recommendation != WORSE_OVERALL:
-        return "Check that the rewards rank samples as you would. If they do, train for longer."
-    return "Train again with smaller steps."
+        return "Check that the rewards rank samples as you would. If they do, raise its strength, or train for longer."
+    return "Lower its strength, or train again with smaller steps."
 
 
 def _advise_on_fault(evidence: History, round: int, fault: Fault, history: History) -> str:
@@ -476,6 +537,11 @@ def _suggest_remedy(history: History, *, may_gain: bool) -> str:
 
     if faulty_rounds:
         remedy = f"Some rounds did harm. {_advise_smaller_steps(history, faulty_rounds[-1])}"
+    elif _has_only_ties(history):
+        remedy = (
+            "All samples of a prompt get the same score, so there is nothing to learn from. If that is the best "
+            "score, the reward is already met. Otherwise, choose easier prompts, or reward partial success."
+        )
     elif not any(has_changed(history.until(round), round) for round in history.rounds):
         settings = suggest_more_training(config, history.reports)
         remedy = f"To change the model more, start a new run with {format_settings(settings)}."
@@ -495,3 +561,16 @@ def _suggest_remedy(history: History, *, may_gain: bool) -> str:
             f"{setting}."
         )
     return f"{remedy} See docs/recipe.md#no-gain."
+
+
+def _has_only_ties(history: History) -> bool:
+    """Return whether no reward has told two samples of a prompt apart, in the evaluations or in training."""
+    if history.objective != "reward" or history.base.is_offline or any(report.selected for report in history.reports):
+        return False
+    for evaluation in history.evaluations.values():
+        reward_N = np.array(evaluation.per_sample["reward"])
+        # With one seed, only the scores of different prompts can be compared.
+        reward_PK = reward_N.reshape(-1, history.seeds_per_prompt if history.seeds_per_prompt > 1 else len(reward_N))
+        if (np.fmax.reduce(reward_PK, axis=1) > np.fmin.reduce(reward_PK, axis=1)).any():
+            return False
+    return True

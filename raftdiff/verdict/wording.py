@@ -10,7 +10,7 @@ import numpy as np
 from raftdiff.core.types import Interval
 
 from .evaluation import HELD_OUT_PAIRS
-from .faults import find_sample_fault
+from .faults import find_sample_fault, find_unscored
 from .health import HIGH_NORM_RATIO, compute_norm_ratio, describe_truncation, find_diversity_loss
 from .history import History
 
@@ -29,8 +29,7 @@ def list_gains(evidence: History, round: int, *, is_healthy: bool) -> list[str]:
     config = evidence.config
     risen, fallen = evidence.list_changed_rewards(round)
     if is_healthy and not risen and evidence.compare(evidence.objective, round).low > 0:
-        objective = "the agreement with your pairs" if evidence.objective == HELD_OUT_PAIRS else "the combined reward"
-        return [f"{objective} got better"]
+        return [f"{_name_objective(evidence)} got better"]
     intended = [name for name in risen if name in config.penalties and name in config.trained_rewards]
     clauses = [f"{join_names(intended)} fell as intended"] if intended else []
     others = [name for name in risen if name not in intended]
@@ -43,6 +42,10 @@ def list_losses(evidence: History, round: int) -> list[str]:
         return [f"its samples are {fault.kind}"]
     risen, fallen = evidence.list_changed_rewards(round)
     clauses = _list_changes(evidence, fallen, "worse", opposed=risen)
+    if not fallen and evidence.is_worse(round):
+        clauses.append(f"{_name_objective(evidence)} got worse")
+    if unscored := find_unscored(evidence, round):
+        clauses.append(f"{join_names(list(unscored))} failed on many of its samples")
     if find_diversity_loss(evidence.evaluations[round], evidence.base):
         clauses.append(f"{evidence.base.modality}s vary less")
     return clauses
@@ -51,8 +54,25 @@ def list_losses(evidence: History, round: int) -> list[str]:
 def list_unmoved(evidence: History, round: int) -> list[str]:
     """Say which trained rewards got neither better nor worse."""
     risen, fallen = evidence.list_changed_rewards(round)
-    names = [name for name in evidence.config.trained_rewards if name not in risen + fallen]
-    return [f"{join_names(names)} did not clearly change"] if names else []
+    met = evidence.list_met_rewards(round)
+    names = [name for name in evidence.config.trained_rewards if name not in risen + fallen + met]
+    clauses = [f"{join_names(names)} did not clearly change"] if names else []
+    if met:
+        clauses.append(f"the base model already meets {join_names(met)}")
+    return clauses
+
+
+def describe_sole_evidence(evidence: History) -> str:
+    """Say what confirms the gain of a model that no held-out reward has checked, as a clause."""
+    if evidence.objective == HELD_OUT_PAIRS:
+        return "only your held-out pairs confirm the gain"
+    if evidence.base.is_offline:
+        return f"only the scores of {join_names(evidence.trained_rewards)} confirm the gain"
+    return "only the trained rewards confirm the gain"
+
+
+def _name_objective(evidence: History) -> str:
+    return "the agreement with your pairs" if evidence.objective == HELD_OUT_PAIRS else "the combined reward"
 
 
 def _list_changes(evidence: History, names: Sequence[str], direction: str, opposed: Sequence[str]) -> list[str]:
@@ -114,12 +134,22 @@ def list_symptoms(evidence: History, round: int) -> list[str]:
 
 def describe_other_prompts(evidence: History, round: int) -> str:
     """Describe the evaluation on `evaluation.other_prompts` in a sentence."""
-    clauses = []
-    if fault := find_sample_fault(evidence, round):
-        clauses.append(fault.reason)
+    fault = find_sample_fault(evidence, round)
+    clauses = [fault.reason] if fault else []
     if fallen := evidence.list_changed_rewards(round)[1]:
         clauses.append(f"it is worse in {format_changes(evidence, round, fallen)}")
+    elif evidence.is_worse(round):
+        clauses.append(f"{describe_gain(evidence, evidence.compare(evidence.objective, round))}, a significant loss")
+    clauses += find_unscored(evidence, round).values()
     if not clauses and evidence.rewards:
         clauses.append(f"no loss in {join_names(evidence.rewards)} is significant")
-    result = ", and ".join(clauses) or "no reward can judge it, so compare the pairs in the report"
-    return f"On {evidence.num_prompts} prompts of other kinds, {result}."
+    if not fault:
+        clauses += list_symptoms(evidence, round)
+    config = evidence.config
+    weighted = [reward for reward in (*config.rewards, *config.evaluation.held_out_rewards) if reward.weight]
+    left_out = [reward.reported_name for reward in weighted if reward.reported_name not in evidence.base.per_sample]
+    if not evidence.rewards:
+        clauses.append("no reward can judge it, so compare the pairs in the report")
+    elif left_out:
+        clauses.append(f"{join_names(left_out)} cannot judge it")
+    return f"On {evidence.num_prompts} prompts of other kinds, {', and '.join(clauses)}."

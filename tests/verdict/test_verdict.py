@@ -20,6 +20,10 @@ from raftdiff.verdict.sequential import choose_next_look
 from raftdiff.verdict.verdict import Verdict, compute_run_verdict
 from support.simulated_runs import SimulatedRun
 
+UNCONFIRMED = (
+    "Use this LoRA only if its images in the report look right, because only the trained rewards confirm the gain"
+)
+
 # ------------------------------------------------------------------------------------------------ did it change?
 
 
@@ -328,7 +332,7 @@ def test_flat_second_reward_does_not_hide_a_rare_success():
     run = SimulatedRun({"clip": 1.0, "solved": 1.0}, prompts=48, seeds=7)
     score_N = run.draw_scores(0)
     run.add(clip=score_N, solved=succeed(run, 0)).add(clip=score_N, solved=succeed(run, 10))
-    assert run.verdict.summary.startswith("Use this LoRA: solved got better")
+    assert run.verdict.summary.startswith(f"{UNCONFIRMED}: solved got better")
 
 
 def test_reward_outranks_pairs_as_objective():
@@ -404,7 +408,8 @@ def test_rate_of_healthy_verdicts_at_the_settings_of_a_preset(truth, runs, low, 
 
 @pytest.mark.integration
 def test_clear_gain_is_found_at_the_first_look():
-    rates = measure_rates(CASES["gain 1 at both sizes"], None, runs=10)
+    precise = CASES["gain 1 at both sizes"]._replace(correlation=0.95)  # so that the held-out reward raises no doubt
+    rates = measure_rates(precise, None, runs=10)
     assert (rates.seeds_per_prompt, rates.full_size_seeds) == (2, 1)
     assert (rates.inconclusive, rates.unimproved) == (0, 0)
 
@@ -540,7 +545,7 @@ def test_loss_on_other_prompts_is_named_but_is_no_veto(scores, norm, end, clause
     other = SimulatedRun({}).add(**dict.fromkeys(scores, 0)).add(norm=norm, **scores)
     verdict = SimulatedRun().add(clip=0).add(clip=2).finish("other-prompts", other).verdict
     assert verdict.kind == "healthy"
-    assert verdict.summary == f"Use this LoRA: clip got better{end}"
+    assert verdict.summary == f"{UNCONFIRMED}: clip got better{end}"
     assert clause in verdict.message
 
 
@@ -712,7 +717,8 @@ def test_run_goes_back_only_to_a_sound_round_above_the_base_model():
         (1, (0, 2, 2.1, 1.9, 2), 3, "stalls"),
         (1, (0, 2, 2.1, 1.9, 2), 4, "rises"),
         (1, (0, 0.3, 0.6, 0.9, 1.2), 3, "rises"),
-        (-2, (0, -2), 3, "rises"),
+        (-2, (0, -2), 3, "falls"),
+        (-2, (0, -2, -1), 3, "rises"),
     ],
 )
 def test_trend_accounts_for_uncertainty(weight, means, patience, trend):
@@ -728,8 +734,8 @@ def test_trend_accounts_for_uncertainty(weight, means, patience, trend):
 @pytest.mark.parametrize(
     ("taste", "clip", "start", "changes"),
     [
-        (2, 2, "Use this LoRA:", "taste and clip got better."),
-        (2, 0, "Use this LoRA:", "taste got better; clip did not clearly change."),
+        (2, 2, UNCONFIRMED, "taste and clip got better."),
+        (2, 0, UNCONFIRMED, "taste got better; clip did not clearly change."),
         (3, -0.8, "Use this LoRA if", "taste got better; clip got worse."),
         (5, -2, "Do not use", "taste got better; clip got worse."),
         (0, 0, "Judge this LoRA", "taste and clip did not clearly change."),
@@ -744,7 +750,7 @@ def test_summary_has_a_recommendation_and_the_changes(taste, clip, start, change
 
 def test_summary_reports_a_lower_penalty_as_intended():
     run = SimulatedRun({"brightness": -1.0}).add(brightness=0).add(brightness=-2)
-    assert compute_run_verdict(run.config, run.reports).summary == "Use this LoRA: brightness fell as intended."
+    assert compute_run_verdict(run.config, run.reports).summary == f"{UNCONFIRMED}: brightness fell as intended."
 
 
 @pytest.mark.parametrize("seeds", [1, 2])
@@ -752,14 +758,14 @@ def test_summary_reports_a_lower_penalty_as_intended():
 def test_summary_reports_that_images_vary_less(seeds, contrast, is_named):
     run = SimulatedRun(seeds=seeds).add(clip=0)
     verdict = run.add(run.draw_images(contrast), clip=2).verdict
-    assert verdict.summary == f"Use this LoRA: clip got better{'; images vary less' if is_named else ''}."
+    assert verdict.summary == f"{UNCONFIRMED}: clip got better{'; images vary less' if is_named else ''}."
 
 
 def test_summary_reports_that_texts_vary_less():
     run = SimulatedRun()
     run.add([f"text {index} of {index}" for index in range(run.size)], clip=0)
     verdict = run.add([f"text {index // 2} of {index // 2}" for index in range(run.size)], clip=2).verdict
-    assert verdict.summary == "Use this LoRA: clip got better; texts vary less."
+    assert verdict.summary.endswith(": clip got better; texts vary less.")
 
 
 @pytest.mark.parametrize(
@@ -769,7 +775,7 @@ def test_summary_reports_where_images_vary_less(part, place):
     other = SimulatedRun().add(clip=0)
     other.add(other.draw_images(0.6), clip=2)
     run = SimulatedRun(full_size={"height": 768, "width": 1024}).add(clip=0).add(clip=2)
-    assert run.finish(part, other).verdict.summary == f"Use this LoRA: clip got better; {place}, images vary less."
+    assert run.finish(part, other).verdict.summary == f"{UNCONFIRMED}: clip got better; {place}, images vary less."
 
 
 @pytest.mark.parametrize(

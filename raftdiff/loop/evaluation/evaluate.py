@@ -15,7 +15,7 @@ from raftdiff.config.loading import parse_config
 from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.policy import Policy
+from raftdiff.core.policy import AdaptedSampler, Policy, TextPolicy
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Evaluation, PairedEvaluation, Prompt, Sample
 from raftdiff.loop.arguments import PromptLike, RewardLike, as_prompts, as_rewards, check_config, check_round
@@ -66,7 +66,7 @@ class PolicyEvaluation:
 @explain_out_of_memory()
 @default_torch_state()
 def evaluate(
-    policy: Policy,
+    policy: AdaptedSampler,
     rewards: Sequence[RewardLike],
     prompts: Sequence[PromptLike],
     config: RunConfig | None = None,
@@ -91,7 +91,7 @@ def evaluate(
             `f(images, prompts) -> scores`.
         prompts: a list, as for `align`. Use some that were not trained on, and at least 12 for a clear verdict.
         config: the settings, such as `sampling.batch_size` and `combine`. By default, those of a default run.
-        held_out_rewards: rewards that were not trained on, and only judge.
+        held_out_rewards: rewards that were not trained on, and only judge. Any reward with a weight of 0 is only shown.
         seeds_per_prompt: the number of samples for each prompt, instead of `evaluation.seeds_per_prompt`.
         seed: fixes the seeds of the samples, instead of `config.seed`.
         guidance_scales: those to evaluate at, instead of `evaluation.guidance_scales` or else the policy's own.
@@ -228,7 +228,7 @@ def _check_coverage(
 class _Evaluator:
     """What both models of an evaluation have in common."""
 
-    policy: Policy
+    policy: AdaptedSampler
     trained: Sequence[WeightedReward]
     held_out: Sequence[WeightedReward]
     jobs: Sequence[Sample]
@@ -254,13 +254,14 @@ class _Evaluator:
         use_cache = context.cache_base_images if base is None else None
         with use_cache(context, self.jobs, store, scale) if use_cache else nullcontext():
             samples = run_jobs(context, self.policy, self.jobs, store, round, rewards=rewards, guidance_scale=scale)
-            check_finite(samples, config, trained_rounds=round)
+            if base is None or isinstance(self.policy, Policy):  # NaN ends training, and makes any other LoRA `broken`
+                check_finite(samples, config, trained_rounds=round)
         if any(sample.seed != job.seed for sample, job in zip(samples, self.jobs, strict=True)):
             raise ConfigError(f"{self.folder} has samples of these prompts with another seed; choose another folder")
         if base is None:
             check_any_valid(samples)
 
-        has_log_ratios = base is not None and self.policy.modality == "text"
+        has_log_ratios = base is not None and isinstance(self.policy, TextPolicy)
         context.display.stage(round, "score held-out", len(samples) * (len(rewards) + has_log_ratios))
         features = next((weighted.reward.features for weighted in rewards if weighted.reward.features), None)
         collector = DistanceCollector(samples, features and BatchedFeatures(features, config.sampling.batch_size))
@@ -277,7 +278,7 @@ class _Evaluator:
         base_signatures = [] if base is None else load_base_signatures(context, self.policy, self.jobs, store, scale)
 
         weights = {weighted.reward.name: weighted.weight for weighted in self.trained}
-        untrained = [weighted.reward for weighted in rewards if not weights.get(weighted.reward.name)]
+        judges = [each.reward.name for each in self.held_out if each.weight and not each.reward.is_statistic]
         return summarize_evaluation(
             samples,
             values,
@@ -287,7 +288,7 @@ class _Evaluator:
             guidance_scale=scale,
             diversity=diversity,
             kl=compute_text_log_ratios(context, self.policy, samples, is_base=base is None),
-            judges=[reward.name for reward in untrained if not reward.is_statistic],
+            judges=judges,
             penalties=config.penalties,
             meanings={each.reward.name: each.reward.meaning for each in rewards if each.reward.meaning},
             is_offline=self.is_offline,
@@ -297,7 +298,7 @@ class _Evaluator:
 
 
 def load_base_samples(
-    context: Context, policy: Policy, jobs: Sequence[Sample], store: SampleStore, guidance_scale: float
+    context: Context, policy: AdaptedSampler, jobs: Sequence[Sample], store: SampleStore, guidance_scale: float
 ) -> list[Sample]:
     """List the base model's samples. Those that are corrupt or missing are generated again."""
     is_complete = len(list_stored_jobs(jobs, store, 0, context.accelerator, keeps_other_samples=True)) == len(jobs)
@@ -308,7 +309,7 @@ def load_base_samples(
 
 
 def load_base_signatures(
-    context: Context, policy: Policy, jobs: Sequence[Sample], store: SampleStore, guidance_scale: float
+    context: Context, policy: AdaptedSampler, jobs: Sequence[Sample], store: SampleStore, guidance_scale: float
 ) -> list[Signature]:
     """Return the signatures of `load_base_samples`, whose images are read only once."""
     samples = load_base_samples(context, policy, jobs, store, guidance_scale)

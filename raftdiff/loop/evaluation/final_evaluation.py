@@ -17,9 +17,10 @@ from raftdiff.config.run_commands import format_evaluate
 from raftdiff.config.schema import ImageSize
 from raftdiff.core.errors import ScoringError, truncate
 from raftdiff.core.layout import RunPaths
+from raftdiff.core.policy import AdaptedSampler
 from raftdiff.core.references import ReferenceReward
 from raftdiff.core.reward import WeightedReward
-from raftdiff.core.types import Evaluation, FinalPart, PairedEvaluation, RoundReport, Sample
+from raftdiff.core.types import Evaluation, FinalPart, PairedEvaluation, Prompt, RoundReport, Sample
 from raftdiff.loop import time_limit
 from raftdiff.loop.budget import count_full_size_ratio
 from raftdiff.loop.context import Context
@@ -36,7 +37,8 @@ from raftdiff.storage.samples import SampleStore
 from raftdiff.verdict.sequential import choose_next_look, list_full_size_looks, list_other_looks, needs_fresh_seeds
 from raftdiff.verdict.verdict import collect_evidence
 
-from .interim import add_side_metrics, evaluate_interim, evaluate_last_round, evaluate_with_run
+from .evaluate import evaluate
+from .interim import add_side_metrics, evaluate_interim, evaluate_last_round
 from .references import set_baselines
 
 FRESH_SEED_OFFSET = 2**33
@@ -62,8 +64,8 @@ def complete_last_report(session: Session, reports: list[RoundReport]) -> None:
 
     session.release_learner()  # larger images need its memory
     run.policy.load_adapter(load_export_adapter(session.checkpoints.load(chosen.round)))
-    parts = _Parts(run, session.context, session.folder, chosen.round)
-    for part, pair in _take_remaining_looks(parts, final, has_time_for, partial(show_final_time_left, run, reports)):
+    parts = FinalEvaluation.of_run(run, session.context, session.folder, chosen.round)
+    for part, pair in parts.take_remaining_looks(final, has_time_for, partial(show_final_time_left, run, reports)):
         last = reports[-1]
         pair = _keep_side_metrics(pair, chosen) if part == "held-out" else pair
         reports[-1] = replace(last, final={**last.final, part: pair}, costs=(*last.costs, *session.collect_costs()))
@@ -91,49 +93,12 @@ def repeat_final_evaluation(run: Run, round: int, num_candidates: int) -> dict[F
         final: dict[FinalPart, PairedEvaluation] = {}
         if not needs_fresh_seeds(config, len(run.held_out), num_candidates):
             final["held-out"] = replace(evaluate_interim(run, context, folder, round), num_candidates=num_candidates)
-        final |= dict(_take_remaining_looks(_Parts(run, context, folder, round), final))
+        final |= dict(FinalEvaluation.of_run(run, context, folder, round).take_remaining_looks(final))
         held_out = final["held-out"]
         with run.policy.reference():
             base = add_side_metrics(run, context, folder, 0, held_out.base)
         aligned = add_side_metrics(run, context, folder, round, held_out.aligned)
         return {**final, "held-out": replace(held_out, base=base, aligned=aligned)}
-
-
-def _take_remaining_looks(
-    parts: _Parts,
-    taken: Mapping[FinalPart, PairedEvaluation],
-    has_time_for: Callable[[FinalPart, int], bool] = lambda part, num_seeds: True,
-    before_look: Callable[[Mapping[FinalPart, PairedEvaluation], FinalPart, int], None] = lambda *look: None,
-) -> Iterator[tuple[FinalPart, PairedEvaluation]]:
-    """Yield the first look at each part that `taken` lacks, and then further ones, which only take spare time."""
-    run = parts.run
-    first_seeds: dict[FinalPart, int] = {
-        "held-out": run.config.evaluation.seeds_per_prompt,
-        "other-prompts": list_other_looks(run.config, len(run.other_prompts))[0],
-        "full-size": list_full_size_looks(run.config, len(run.held_out))[0],
-    }
-    latest = dict(taken)
-    for part, num_seeds in first_seeds.items():
-        if part in taken:
-            continue
-        before_look(latest, part, num_seeds)
-        if pair := parts.evaluate(part, num_seeds):
-            latest[part] = pair
-            yield part, pair
-
-    for part, pair in latest.items():
-        while next_seeds := choose_next_look(run.config, part, pair, latest["held-out"]):
-            if not has_time_for(part, next_seeds):
-                command = format_evaluate(run.config)
-                run.display.log(f"the result is not clear, but the time is up; measure it with `{command}`")
-                return
-            run.display.log(f"the result is not clear yet, so each prompt gets {next_seeds} seeds")
-            before_look(latest, part, next_seeds)
-            larger = parts.evaluate(part, next_seeds)
-            if larger is None or pair.aligned[0].per_sample.keys() - larger.aligned[0].per_sample.keys():
-                break  # a reward has failed since the last look, whose findings must not be lost
-            latest[part] = pair = larger
-            yield part, pair
 
 
 def _keep_side_metrics(new: PairedEvaluation, old: PairedEvaluation) -> PairedEvaluation:
@@ -148,46 +113,130 @@ def _keep_side_metrics(new: PairedEvaluation, old: PairedEvaluation) -> PairedEv
     return replace(new, base=merge(new.base, old.base[0]), aligned=merge(new.aligned, old.aligned[0]))
 
 
-@dataclass(frozen=True)
-class _Parts:
-    """The parts of the final evaluation of a round, whose adapter the policy has. All take fresh seeds."""
+@dataclass(frozen=True, kw_only=True)
+class FinalEvaluation:
+    """The parts of the final evaluation of a model, with or without a run. All take fresh seeds."""
 
-    run: Run
+    policy: AdaptedSampler
+    """The model, with the adapter to evaluate."""
+    rewards: Sequence[WeightedReward]
+    held_out_rewards: Sequence[WeightedReward]
+    prompts: Sequence[Prompt]
+    other_prompts: Sequence[Prompt]
+    is_offline: bool
+    """See `Evaluation.is_offline`."""
     context: Context
     folder: Path
     """The run folder, or one in its place."""
     round: int
+    """The number under which the model's samples are stored."""
+    name: str
+    """What messages call the model."""
 
-    def evaluate(self, part: FinalPart, num_seeds: int) -> PairedEvaluation | None:
-        """Take a look at a part, or return None if the run has none. Its seeds include those of the earlier looks."""
+    @classmethod
+    def of_run(cls, run: Run, context: Context, folder: Path, round: int) -> FinalEvaluation:
+        """Prepare the evaluation of a round, whose adapter the policy has."""
+        return cls(
+            policy=run.policy,
+            rewards=run.rewards,
+            held_out_rewards=run.held_out_rewards,
+            prompts=run.held_out,
+            other_prompts=run.other_prompts,
+            is_offline=run.algorithm.trains_on == "data",
+            context=context,
+            folder=folder,
+            round=round,
+            name=f"round {round}",
+        )
+
+    def take_remaining_looks(
+        self,
+        taken: Mapping[FinalPart, PairedEvaluation],
+        has_time_for: Callable[[FinalPart, int], bool] = lambda part, num_seeds: True,
+        before_look: Callable[[Mapping[FinalPart, PairedEvaluation], FinalPart, int], None] = lambda *look: None,
+    ) -> Iterator[tuple[FinalPart, PairedEvaluation]]:
+        """Yield the first look at each part that `taken` lacks, and then further ones, which only take spare time."""
+        config = self.context.config
+        display = self.context.display
+        first_seeds: dict[FinalPart, int] = {
+            "held-out": config.evaluation.seeds_per_prompt,
+            "other-prompts": list_other_looks(config, len(self.other_prompts))[0],
+            "full-size": list_full_size_looks(config, len(self.prompts))[0],
+        }
+        latest = dict(taken)
+        for part, num_seeds in first_seeds.items():
+            if part in taken:
+                continue
+            before_look(latest, part, num_seeds)
+            if pair := self._take_look(part, num_seeds):
+                latest[part] = pair
+                yield part, pair
+
+        for part, pair in latest.items():
+            while next_seeds := choose_next_look(config, part, pair, latest["held-out"]):
+                if not has_time_for(part, next_seeds):
+                    command = format_evaluate(config)
+                    display.log(f"the result is not clear, but the time is up; measure it with `{command}`")
+                    return
+                display.log(f"the result is not clear yet, so each prompt gets {next_seeds} seeds")
+                before_look(latest, part, next_seeds)
+                larger = self._take_further_look(part, next_seeds, pair)
+                if larger is None:
+                    display.log(f"the verdict rests on the {pair.seeds_per_prompt} seeds that all rewards have scored")
+                    break
+                latest[part] = pair = larger
+                yield part, pair
+
+    def _take_further_look(self, part: FinalPart, num_seeds: int, last: PairedEvaluation) -> PairedEvaluation | None:
+        """Return None if a reward has failed since the last look, whose findings must not be lost."""
+        try:
+            pair = self._take_look(part, num_seeds)
+        except ScoringError as error:
+            if not error.in_all_processes:
+                raise
+            self.context.display.log(str(error))
+            return None
+        return None if pair is None or last.aligned[0].per_sample.keys() - pair.aligned[0].per_sample.keys() else pair
+
+    def _take_look(self, part: FinalPart, num_seeds: int) -> PairedEvaluation | None:
+        """Take a look at a part, or return None if there is none. Its seeds include those of the earlier looks."""
         if part == "full-size":
             return self._evaluate_full_size(num_seeds)
         if part == "other-prompts":
             return self._evaluate_other_prompts(num_seeds)
-        self._log(f"on {num_seeds * len(self.run.held_out)} fresh seeds")
-        return self._evaluate(self.context, part, num_seeds)
+        self._log(f"on {num_seeds * len(self.prompts)} fresh seeds")
+        return self._evaluate(part, num_seeds)
 
     @property
     def _seed(self) -> int:
-        return self.run.config.seed + FRESH_SEED_OFFSET
+        return self.context.config.seed + FRESH_SEED_OFFSET
+
+    @property
+    def _first_scale(self) -> float:
+        return next(iter(self.context.config.evaluation.guidance_scales), self.policy.guidance_scale)
 
     def _log(self, where: str) -> None:
-        self.context.display.log(f"evaluating round {self.round} {where}")
+        self.context.display.log(f"evaluating {self.name} {where}")
 
-    def _evaluate(self, context: Context, part: FinalPart, num_seeds: int, **changes: Any) -> PairedEvaluation:
-        return evaluate_with_run(
-            self.run,
-            context,
+    def _evaluate(self, part: FinalPart, num_seeds: int, **changes: Any) -> PairedEvaluation:
+        with_defaults = partial(
+            evaluate,
+            self.policy,
+            rewards=self.rewards,
+            prompts=self.prompts,
+            config=self.context.config,
+            held_out_rewards=self.held_out_rewards,
             seeds_per_prompt=num_seeds,
             seed=self._seed,
             round=self.round,
             folder=RunPaths(self.folder).final / part,
-            **changes,
+            is_offline=self.is_offline,
+            context=self.context,
         )
+        return with_defaults(**changes).pair
 
     def _evaluate_full_size(self, num_seeds: int) -> PairedEvaluation | None:
-        run = self.run
-        config = run.config
+        config = self.context.config
         size = config.evaluation.full_size
         if size is None:
             return None
@@ -195,50 +244,49 @@ class _Parts:
         batch_size = int(config.sampling.batch_size / count_full_size_ratio(config))  # as many pixels as in training
         changes = {"sizes": [ImageSize(height=size.height, width=size.width)], "batch_size": max(1, batch_size)}
         resized = config.model_copy(update={"sampling": config.sampling.model_copy(update=changes)})
-        return self._evaluate(
-            self.context, "full-size", num_seeds, config=resized, guidance_scales=[run.guidance_scale]
-        )
+        return self._evaluate("full-size", num_seeds, config=resized, guidance_scales=[self._first_scale])
 
     def _evaluate_other_prompts(self, num_seeds: int) -> PairedEvaluation | None:
         """Evaluate with the rewards that can score both models' samples. None if the base model has no valid one."""
-        run = self.run
         context = self.context
-        if not run.other_prompts:
+        if not self.other_prompts:
             return None
-        self._log(f"on {len(run.other_prompts)} prompts of other kinds")
-        jobs = make_evaluation_jobs(run.other_prompts, num_seeds, seed=self._seed, sizes=run.config.sampling.sizes)
-        store = context.open_evaluation_store(RunPaths(self.folder).final / "other-prompts", run.guidance_scale)
+        self._log(f"on {len(self.other_prompts)} prompts of other kinds")
+        scale = self._first_scale
+        jobs = make_evaluation_jobs(self.other_prompts, num_seeds, seed=self._seed, sizes=context.config.sampling.sizes)
+        store = context.open_evaluation_store(RunPaths(self.folder).final / "other-prompts", scale)
 
         def generate(round: int) -> list[Sample]:
             context.display.stage(round, "evaluate", len(jobs))
-            return run_jobs(context, run.policy, jobs, store, round, guidance_scale=run.guidance_scale)
+            return run_jobs(context, self.policy, jobs, store, round, guidance_scale=scale)
 
         with context.cost_tracker.stage("evaluate"):
-            with run.policy.reference():
+            with self.policy.reference():
                 base_samples = generate(0)
             if all(sample.invalid_reason for sample in base_samples):
                 context.display.log("the base model has no valid sample for these prompts, so they are left out")
                 return None
-            usable = _find_usable_rewards(run, context, store, {0: base_samples, self.round: generate(self.round)})
+            samples = {0: base_samples, self.round: generate(self.round)}
+            usable = _find_usable_rewards([*self.rewards, *self.held_out_rewards], context, store, samples)
         return self._evaluate(
-            replace(context, cache_base_images=None),
             "other-prompts",
             num_seeds,
-            prompts=run.other_prompts,
-            rewards=[weighted for weighted in run.rewards if weighted.reward.name in usable],
-            held_out_rewards=[weighted for weighted in run.held_out_rewards if weighted.reward.name in usable],
-            guidance_scales=[run.guidance_scale],
+            context=replace(context, cache_base_images=None),
+            prompts=self.other_prompts,
+            rewards=[weighted for weighted in self.rewards if weighted.reward.name in usable],
+            held_out_rewards=[weighted for weighted in self.held_out_rewards if weighted.reward.name in usable],
+            guidance_scales=[scale],
             # Samples with NaN count against the model, and do not end the run.
-            config=run.config.model_copy(update={"max_failed": 1.0}),
+            config=context.config.model_copy(update={"max_failed": 1.0}),
         )
 
 
 def _find_usable_rewards(
-    run: Run, context: Context, store: SampleStore, samples: Mapping[int, Sequence[Sample]]
+    rewards: Sequence[WeightedReward], context: Context, store: SampleStore, samples: Mapping[int, Sequence[Sample]]
 ) -> set[str]:
     """Score both models' samples, by round. A user's reward may know only the prompts of the run."""
     # Other prompts need not resemble the example images.
-    rewards = [each for each in (*run.rewards, *run.held_out_rewards) if not isinstance(each.reward, ReferenceReward)]
+    rewards = [each for each in rewards if not isinstance(each.reward, ReferenceReward)]
 
     def score(rewards: Sequence[WeightedReward]) -> set[str]:
         values = {}

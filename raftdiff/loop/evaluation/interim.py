@@ -5,9 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -78,22 +76,18 @@ def evaluate_interim(
 ) -> PairedEvaluation:
     """Evaluate the policy on the prompts and seeds that all rounds share."""
     prompts = take_evenly(run.held_out, run.config.evaluation.num_interim_prompts)
-    return evaluate_with_run(run, context, prompts=prompts, folder=folder, round=round, base=base)
-
-
-def evaluate_with_run(run: Run, context: Context, **arguments: Any) -> PairedEvaluation:
-    """Call `evaluate` with a run's policy, and by default also its rewards, prompts and settings."""
-    with_defaults = partial(
-        evaluate,
+    return evaluate(
         run.policy,
-        rewards=run.rewards,
-        prompts=run.held_out,
-        config=run.config,
+        run.rewards,
+        prompts,
+        run.config,
         held_out_rewards=run.held_out_rewards,
+        round=round,
+        folder=folder,
         is_offline=run.algorithm.trains_on == "data",
         context=context,
-    )
-    return with_defaults(**arguments).pair
+        base=base,
+    ).pair
 
 
 def add_side_metrics(

@@ -9,9 +9,10 @@ from pathlib import Path
 
 from raftdiff.config.run_commands import format_resume
 from raftdiff.core.errors import DataError
+from raftdiff.core.policy import AdaptedSampler
 from raftdiff.core.references import NUM_BASELINE_SAMPLES, ReferenceMatch, ReferenceReward
 from raftdiff.core.reward import Reward
-from raftdiff.core.types import Sample
+from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.references import open_reference
 from raftdiff.loop.context import Context
 from raftdiff.loop.generation import make_baseline_jobs, run_jobs
@@ -32,17 +33,25 @@ def set_baselines(run: Run, context: Context, folder: Path) -> None:
     Raises:
         SamplingError: the base model generates NaN, or no valid sample.
     """
-    rewards = [reward for reward in run.reference_rewards if reward.needs_baseline]
-    if not rewards:
+    prompts = run.prompts or run.held_out
+    set_reward_baselines(run.reference_rewards, run.policy, prompts, context, folder)
+
+
+def set_reward_baselines(
+    rewards: Sequence[Reward], policy: AdaptedSampler, prompts: Sequence[Prompt], context: Context, folder: Path
+) -> None:
+    """Do what `set_baselines` does, without a run."""
+    waiting = [reward for reward in rewards if isinstance(reward, ReferenceReward) and reward.needs_baseline]
+    if not waiting:
         return
-    jobs = make_baseline_jobs(run.config, run.prompts or run.held_out)
+    jobs = make_baseline_jobs(context.config, prompts)
     store = open_baseline_store(folder)
-    with context.stage(0, "evaluate", len(jobs)), run.policy.reference():
-        samples = run_jobs(context, run.policy, jobs, store, 0)
-    check_finite(samples, run.config, trained_rounds=0)
+    with context.stage(0, "evaluate", len(jobs)), policy.reference():
+        samples = run_jobs(context, policy, jobs, store, 0)
+    check_finite(samples, context.config, trained_rounds=0)
     check_any_valid(samples)
     images = read_tensors(filter_valid(samples))
-    for reward in rewards:
+    for reward in waiting:
         reward.set_baseline(images)
 
 

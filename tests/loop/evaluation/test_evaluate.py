@@ -69,7 +69,7 @@ def test_arguments_that_would_give_a_wrong_result_are_rejected(arguments, hint):
 
 @pytest.mark.parametrize(
     ("red", "num_prompts", "advice"),
-    [(0.0, 12, "train for longer"), (-0.5, 12, "smaller steps"), (0.5, 3, "more `prompts`")],
+    [(0.0, 12, "train for longer"), (-0.5, 12, "smaller steps"), (0.5, 3, "more prompts")],
 )
 def test_advice_assumes_no_run(red, num_prompts, advice):
     verdict = raftdiff.evaluate(make_policy(red), [redness], PROMPTS[:num_prompts], seeds_per_prompt=2).verdict
@@ -100,3 +100,17 @@ def test_rows_with_paths_are_evaluated():
 def test_policy_that_was_trained_on_data_needs_only_judges():
     result = raftdiff.evaluate(make_policy(0.5), [], PROMPTS, held_out_rewards=[redness], is_offline=True)
     assert result.aligned[0].gains["redness"].low > 0
+
+
+def test_held_out_reward_without_a_weight_is_only_shown():
+    cost = FunctionReward(lambda images, prompts: [-score for score in redness(images, prompts)], "cost")
+    held_out = [raftdiff.WeightedReward(reward=cost, weight=0)]
+    result = raftdiff.evaluate(make_policy(0.5), [redness], PROMPTS, held_out_rewards=held_out, seeds_per_prompt=2)
+    assert result.aligned[0].gains["cost"].high < 0
+    assert result.aligned[0].judges == ()
+    assert result.verdict.kind == "healthy"
+
+
+def test_advice_on_identical_models_names_the_initial_lora():
+    verdict = raftdiff.evaluate(make_policy(0.0), [redness], PROMPTS, seeds_per_prompt=2).verdict
+    assert "`adapter.reference: base`" in verdict.advice

@@ -354,3 +354,14 @@ def test_outage_of_a_reward_changes_no_gain(tmp_path):
     result = run_rounds(run)
     assert result.base[0].failed == 4
     assert result.aligned[0].gains["reward"].mean == 0
+
+
+def test_outage_in_a_later_look_at_the_held_out_prompts_keeps_the_earlier_one(tmp_path):
+    def judge(images: list[Any], prompts: list[str]) -> list[float]:
+        if "not clear yet" in run.display.text:
+            raise ConnectionError
+        return noise(images, prompts)
+
+    run = make_run(configure(tmp_path), judge)
+    assert run_rounds(run).final["held-out"].seeds_per_prompt == 2
+    assert "ConnectionError" in run.display.text

@@ -71,6 +71,9 @@ class Reward(ABC):
     is_statistic: bool = False
     """Whether it only describes samples, such as their file size, and does not measure quality. As a held-out reward it
     is then reported, but does not affect the verdict on a run."""
+    compares_samples: bool = False
+    """Whether a score is meant to depend on the other samples of its call, as for their variety. The mean must still
+    measure the model, which a win rate among them does not. The trial step checks all other rewards for this."""
     meaning: str | None = None
     """What a model with a high score does, if that is plain. The verdict then says "it follows prompts worse" for
     "follows prompts"."""

@@ -20,6 +20,7 @@ from raftdiff.core.errors import ConfigError, RaftdiffError, ScoringError, Train
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Example, Group, Moments, RoundReport, Sample, ScoredSample
 from raftdiff.functional.seeds import choose_round_prompts
+from raftdiff.reward_models.batch_dependence import check_batch_dependence
 from raftdiff.reward_models.scoring import compute_differentiable_reward, score_in_batches
 from raftdiff.runtime.batches import is_out_of_memory
 from raftdiff.runtime.checks import Check, report_check
@@ -71,7 +72,8 @@ def run_trial_step(run: Run) -> None:
 
     Raises:
         TrainingError: a stage raised an exception that is not one of raftdiff's. It is chained as the cause.
-        ConfigError: the model fails a measurement of `Policy.verify`, or the device runs out of memory.
+        ConfigError: the model fails a measurement of `Policy.verify`, a reward only ranks the samples of its call, or
+            the device runs out of memory.
         SamplingError: the model generates NaN or infinite values.
         ScoringError: a reward raises an exception for every sample.
     """
@@ -96,9 +98,20 @@ def run_trial_step(run: Run) -> None:
         run.display.advance()
 
 
+def check_rewards_score_alone(rewards: Sequence[WeightedReward], sample: Sample) -> None:
+    """Report `check_batch_dependence` for each reward that counts in the verdict. It may raise ConfigError."""
+    for weighted in rewards:
+        if weighted.weight and (check := check_batch_dependence(weighted.reward, sample)):
+            report_check(check)
+
+
 def verify_model(run: Run, sample: Sample) -> None:
-    """Call `Policy.verify`. Its exceptions end the run only with `strict_checks`, and never for lack of memory."""
+    """Verify what a run assumes about its model, with `Policy.verify`, and about its reward models.
+
+    Exceptions end the run only with `strict_checks`, and never for lack of memory.
+    """
     try:
+        check_rewards_score_alone([*run.rewards, *run.held_out_rewards], sample)
         with _report_errors("the verification of the model"):
             run.policy.verify(sample)
     except (ConfigError, TrainingError, RuntimeError) as error:

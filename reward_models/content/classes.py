@@ -187,6 +187,7 @@ class BalanceReward(ClipClassesReward):
     """
 
     name = "balance"
+    compares_samples = True
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score each sample, in nats. See `Reward.score`."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -19,6 +19,7 @@ from raftdiff.core.types import Batch
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.loop.trial import run_trial_step
+from raftdiff.reward_models.content.classes import BalanceReward
 from raftdiff.reward_models.function import FunctionReward
 from support.algorithms import RAFT_OPTIONS
 from support.families import CALLS, make_pipeline
@@ -184,3 +185,60 @@ def test_lora_without_any_gradient_is_rejected(tmp_path: Path):
     pipeline.text_encoder.forward = torch.no_grad()(pipeline.text_encoder.forward)
     with pytest.raises(ConfigError, match=r"none of the \d+ LoRA layers of the text_encoder"):
         run_trial_step(make_family_run("sdxl", tmp_path, pipeline, text_encoders=True))
+
+
+def compare_in_call(transform: Callable[[np.ndarray], np.ndarray]) -> Callable:
+    def reward(outputs: Sequence[Any], prompts: Sequence[str]) -> np.ndarray:
+        return transform(np.array([len(each) if isinstance(each, str) else np.mean(each) for each in outputs], float))
+
+    return reward
+
+
+RELATIVE_SCORES = {
+    "win rate": lambda score_B: (score_B[:, None] > score_B).mean(1),
+    "random win rate": lambda score_B: np.argsort(score_B + 50 * np.random.randn(len(score_B))),
+    "z-score": lambda score_B: (score_B - score_B.mean()) / (score_B.std() + 1e-6),
+    "advantage": lambda score_B: score_B - score_B.mean(),
+    "share": lambda score_B: score_B / score_B.sum(),
+}
+
+
+@pytest.mark.parametrize("is_held_out", [False, True])
+@pytest.mark.parametrize("kind", RELATIVE_SCORES)
+def test_reward_that_only_ranks_its_call_is_rejected(tmp_path: Path, kind: str, is_held_out: bool):
+    np.random.seed(0)
+    reward = compare_in_call(RELATIVE_SCORES[kind])
+    options = {"held_out_rewards": [FunctionReward(reward, "rank")]} if is_held_out else {"reward": reward}
+    with pytest.raises(ConfigError, match="depends on the other images.*return the score"):
+        run_trial_step(make_three_weights_run(make_tiny_config(tmp_path), **options))
+
+
+@pytest.mark.integration
+def test_win_rate_of_texts_is_rejected(tmp_path: Path):
+    run = make_text_run(make_text_config(tmp_path))
+    reward = FunctionReward(compare_in_call(RELATIVE_SCORES["win rate"]), run.rewards[0].reward.name)
+    with pytest.raises(ConfigError, match="depends on the other texts"):
+        run_trial_step(replace(run, rewards=[WeightedReward(reward=reward)]))
+
+
+@pytest.mark.parametrize(
+    ("transform", "has_warning"),
+    [
+        (lambda score_B: score_B - score_B.min(), True),
+        (lambda score_B: score_B > 100, False),
+        (lambda score_B: np.random.rand(len(score_B)) < 0.5, False),
+        (lambda score_B: np.full(len(score_B), 7 + 1e-4 * score_B.sum()), False),
+    ],
+    ids=["lead over the worst", "0 or 1", "random", "rounding"],
+)
+def test_other_dependence_on_the_call_is_a_warning(tmp_path: Path, caplog, transform: Callable, has_warning: bool):
+    np.random.seed(0)
+    run_trial_step(make_three_weights_run(make_tiny_config(tmp_path), reward=compare_in_call(transform)))
+    assert ("depends on the other images" in caplog.text) == has_warning
+
+
+@pytest.mark.integration
+def test_balance_may_compare_images(tmp_path: Path, caplog):
+    balance = BalanceReward(["a red circle", "a blue square"], model="shapes")
+    run_trial_step(make_three_weights_run(make_tiny_config(tmp_path), held_out_rewards=[balance]))
+    assert "depends on" not in caplog.text

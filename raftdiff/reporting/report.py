@@ -1,31 +1,36 @@
-"""The report of a run: one self-contained HTML page, without scripts or external resources."""
+"""The report of a run, or of the evaluation of a LoRA: one self-contained HTML page, without scripts or links."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
+from raftdiff.config.overrides import GENERATION_SETTINGS
 from raftdiff.config.schema import BaseConfig, RunConfig
 from raftdiff.config.yaml_io import dump_yaml
 from raftdiff.core.errors import DataError, mask_passwords
+from raftdiff.core.layout import RunPaths
 from raftdiff.core.references import ReferenceMatch
-from raftdiff.core.types import Group, Json, RoundReport, Sample, ScoredSample, StageCost
+from raftdiff.core.types import FinalPart, Group, Json, PairedEvaluation, RoundReport, Sample, ScoredSample, StageCost
 from raftdiff.data.images import decode_image
 from raftdiff.functional.objectives import compare_objectives
 from raftdiff.runtime.endpoint import strip_credentials
 from raftdiff.storage.files import folder_size, write_file
 from raftdiff.storage.reference_matches import THUMBNAIL_SIDE, MatchStore
+from raftdiff.storage.samples import open_evaluation_store
 from raftdiff.verdict.history import History, Trend
+from raftdiff.verdict.verdict import Verdict
 
 from .charts import draw_charts
 from .images import SampleView, embed_image, make_thumbnail, pair_samples, view_pair, view_sample
 from .pages import render_page
 from .result import Result
-from .tables import count_rounds_per_row, group_by_guidance
+from .tables import build_metric_rows, count_rounds_per_row, group_by_guidance
 
 MAX_PAIRS = 24  # prompts shown before and after
-NUM_FIRST_PAIRS = 4  # of these, shown large at the top
+NUM_FIRST_PAIRS = 2  # of these, shown large at the top. With more, a phone would not show the verdict below them
 MAX_NEAREST = 128  # samples shown beside their nearest example
 NUM_EXTREMES = 6  # best samples, and worst samples; one row of the page
 TREND_PATIENCE = 3  # evaluations without a rise, after which a reward is said to stall
@@ -81,6 +86,62 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
     )
     write_file(result.report_path, html.encode())
     return result.report_path
+
+
+def write_evaluation_report(
+    path: Path,
+    config: RunConfig,
+    pair: PairedEvaluation,
+    verdict: Verdict,
+    *,
+    title: str,
+    folder: Path,
+    warnings: Sequence[str] = (),
+) -> None:
+    """Write the report of a LoRA that is evaluated without a run.
+
+    Args:
+        path: the HTML file, which is written atomically.
+        config: the settings of the evaluation.
+        pair: the evaluations of both models on the user's prompts.
+        verdict: the verdict on the LoRA.
+        title: the name of the LoRA.
+        folder: the folder in which the final evaluation has stored its samples.
+        warnings: cautions to show below the verdict.
+
+    Raises:
+        StorageError: the file cannot be written.
+    """
+
+    def view_part(part: FinalPart) -> list[tuple[str, object]]:
+        store = open_evaluation_store(RunPaths(folder).final / part, pair.base[0].guidance_scale)
+        return _view_pairs(pair_samples(store.list_samples(0), store.list_samples(pair.round), MAX_PAIRS))
+
+    pair_views = view_part("held-out")
+    used_settings: dict[str, Any] = {
+        "model": {"path", "dtype", "quantization", *GENERATION_SETTINGS["model"]},
+        "adapter": {"triggers"},
+        "sampling": set(GENERATION_SETTINGS["sampling"]),
+        "rewards": True,
+        "evaluation": {"prompts", "held_out_rewards", "guidance_scales"},
+    }
+    settings = config.model_dump(mode="json", include=used_settings, exclude_none=True)
+    html = render_page(
+        "evaluation.html.jinja",
+        title=title,
+        model=mask_passwords(config.model.path),
+        verdict=verdict,
+        warnings=warnings,
+        seeds_per_prompt=pair.seeds_per_prompt,
+        tables=group_by_guidance(build_metric_rows(pair.base, pair.aligned, config.trained_rewards, config.penalties)),
+        metrics=pair.base[0].metrics,
+        combine=config.combine,
+        first_pairs=pair_views[:NUM_FIRST_PAIRS],
+        more_pairs=pair_views[NUM_FIRST_PAIRS:],
+        other_pairs=view_part("other-prompts"),
+        config_yaml=dump_yaml(_remove_secrets(settings)),
+    )
+    write_file(path, html.encode())
 
 
 def _view_pairs(pairs: Sequence[tuple[Sample, Sample]]) -> list[tuple[str, object]]:

@@ -105,9 +105,18 @@ def test_pareto_selection_trains_on_per_prompt_front(tmp_path):
             assert (sample_id in selected) == (not dominated)
 
 
+def test_report_says_that_a_penalty_falls(tmp_path):
+    rewards = [{"name": "redness", "weight": -1}, {"name": "greenness"}]
+    config = make_tiny_config(tmp_path, rewards=rewards, evaluation={"seeds_per_prompt": 4})
+    result = run_to_end(config)
+    assert result.aligned[0].gains["redness"].high < 0
+    html = result.report_path.read_text(encoding="utf-8")
+    assert '<span class="better">falls</span>' in html
+
+
 def test_report_shows_all_rewards(tmp_path):
     html = run_to_end(make_tiny_config(tmp_path, rewards=TWO)).report_path.read_text(encoding="utf-8")
-    assert "Trade-offs between rewards" in html and "Correlation with greenness" in html
+    assert "Trade-offs between rewards" in html and "with greenness: " in html
     alone = run_to_end(make_tiny_config(tmp_path / "alone")).report_path.read_text(encoding="utf-8")
     assert "Trade-offs between rewards" not in alone
 

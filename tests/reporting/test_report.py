@@ -334,7 +334,7 @@ def test_report_has_all_sections(tmp_path):
     (tmp_path / "samples" / "part-00000.arrow").write_bytes(bytes(3_000_000))
     page = Page(render_report_html(tmp_path))
     assert set(page.values("id")) == {
-        "first-pairs", "comparison", "curves", "extremes", "costs", "rounds", "load", "settings",
+        "first-pairs", "comparison", "pairs", "curves", "extremes", "costs", "rounds", "load", "settings",
     }  # fmt: skip
     text = " ".join(page.text.split())
     for expected in (
@@ -387,7 +387,12 @@ def test_multi_reward_section_shows_correlations_and_trends(tmp_path):
     text = " ".join(page.text.split())
     assert "objectives" in page.values("id")
     assert "For 75% of the prompts, no single sample is best on every reward." in text
-    assert f"oracle 100% falls 1.00 {MINUS}0.50 <b>size</b> -50% stalls {MINUS}0.50 1.00" in text
+    assert f"oracle 100% falls Correlation with <b>size</b>: {MINUS}0.50 <b>size</b> -50% stalls" in text
+
+
+def test_report_opens_with_the_pairs(tmp_path):
+    html = render_report_html(tmp_path)
+    assert html.index('id="first-pairs"') < html.index('<p class="verdict')
 
 
 def test_untrusted_text_is_escaped(tmp_path):

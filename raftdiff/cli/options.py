@@ -172,14 +172,25 @@ def add_resume_options(parser: ArgumentParser) -> None:
 
 def add_evaluate_options(parser: ArgumentParser) -> None:
     """Add the options of `raftdiff evaluate`."""
-    add_run_folder(parser)
-    add_round_and_strength(parser)
-    parser.add_argument("--model", help="score the LoRA on another checkpoint, such as a distilled one or a fine-tune")
+    parser.add_argument(
+        "lora",
+        type=local_path,
+        help="a run folder, or the file or folder of any LoRA with --model, --reward, --prompts",
+    )
+    parser.add_argument("--model", help="a model folder, a Hub id or a single file (default: the run's)")
+    add_rewards(parser)
     parser.add_argument("--prompts", help="a prompt file or source (default: the run's held-out prompts)")
-    parser.add_argument("--seeds", type=int, help="samples per prompt (default: as in the run)")
+    add_round_and_strength(parser)
+    parser.add_argument("--seeds", type=int, help="samples per prompt (default: more while the result is not clear)")
     parser.add_argument("--guidance", type=float, nargs="+", help="guidance scales (default: as in the run)")
     add_size_and_steps(parser)
+    parser.add_argument("--max-new-tokens", type=positive_int, help="texts: maximum length in tokens")
     add_allow_code(parser)
+    group = parser.add_argument_group("with --reward, which replaces the rewards of a run")
+    group.add_argument("--modality", choices=["image", "text"], help="what the model generates (default: image)")
+    group.add_argument("--quantization", choices=["nf4", "int8", "fp8"], help="quantize the model's weights")
+    group.add_argument("--no-trigger", action="store_true", help="do not add the LoRA's trigger to the prompts")
+    group.add_argument("--output", type=local_path, help="folder of the report (default: runs/evaluations/NAME)")
 
 
 def add_report_options(parser: ArgumentParser) -> None:

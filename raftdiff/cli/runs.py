@@ -14,7 +14,7 @@ from raftdiff.assembly.devices import build_accelerator
 from raftdiff.assembly.resumed_config import prepare_resume
 from raftdiff.config.comparison import load_compare_config
 from raftdiff.config.loading import PRESETS_DIR, load_preset, load_saved_config, validate_settings
-from raftdiff.config.overrides import format_generation_settings, override_config, read_run_config
+from raftdiff.config.overrides import format_generation_settings, override_config, read_rewards, read_run_config
 from raftdiff.config.paths import find_unused_name
 from raftdiff.config.recipes import SEEDS_PER_PROMPT
 from raftdiff.config.schema import RunConfig
@@ -148,9 +148,10 @@ def download_run(uri: str, output: Path) -> Path:
 
 
 def evaluate(args: Namespace, console: Console) -> None:
-    """Evaluate a run's LoRA, and print its gains over the base model."""
+    """Evaluate a LoRA, and print its gains over the base model and the verdict."""
     result = evaluate_lora(
-        args.folder,
+        args.lora,
+        reward=read_rewards(args) or None,
         round=args.round,
         strength=args.strength,
         model=args.model,
@@ -160,14 +161,24 @@ def evaluate(args: Namespace, console: Console) -> None:
         num_inference_steps=args.steps,
         height=args.height,
         width=args.width,
+        max_new_tokens=args.max_new_tokens,
+        modality=args.modality,
+        quantization=args.quantization,
+        use_trigger=not args.no_trigger,
+        output=args.output,
         allow_code=args.allow_code,
         make_display=partial(TerminalDisplay, console),
     )
     config = result.config
-    console.print(f"round {result.round} at strength {args.strength:g} on {config.model.path}", soft_wrap=True)
+    name = args.lora if result.round is None else f"round {result.round}"
+    console.print(f"{name} at strength {args.strength:g} on {config.model.path}", soft_wrap=True)
     console.print(format_generation_settings(config), soft_wrap=True)
     console.print(build_results_table(result.base, result.aligned, config.trained_rewards, config.penalties))
     if result.overlap_warning:
         console.print(result.overlap_warning)
     console.print(result.verdict.summary)
     console.print(result.verdict.message)
+    if result.report_path:
+        if result.verdict.advice:
+            console.print(result.verdict.advice)
+        console.print(f"report  {result.report_path}", soft_wrap=True)

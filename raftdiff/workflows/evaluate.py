@@ -1,28 +1,33 @@
-"""Compare the LoRA of a run with its base model."""
+"""Compare a LoRA with its base model."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from raftdiff.assembly.build import build
+from raftdiff.assembly.devices import get_default_device
 from raftdiff.assembly.prompts import build_prompts
-from raftdiff.config.loading import has_earlier_format
-from raftdiff.config.overrides import override_config
-from raftdiff.config.schema import RunConfig
-from raftdiff.core.errors import ConfigError, DataError
+from raftdiff.assembly.rewards import assign_reward_names, list_weighted_rewards
+from raftdiff.config.loading import has_earlier_format, validate_settings
+from raftdiff.config.overrides import GENERATION_SETTINGS, override_config
+from raftdiff.config.paths import expand_path
+from raftdiff.config.schema import WEIGHT_SETTINGS, RewardConfig, RunConfig
+from raftdiff.core.errors import ConfigError, DataError, short_repr
+from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward
-from raftdiff.core.types import Evaluation
-from raftdiff.data.prompts import serialize_source
+from raftdiff.core.types import Evaluation, Modality
+from raftdiff.data.prompts import PromptSource, serialize_source
 from raftdiff.loop.evaluation.final_evaluation import repeat_final_evaluation
 from raftdiff.loop.evaluation.references import restore_baseline
 from raftdiff.loop.folder.checkpointing import load_export_adapter
 from raftdiff.loop.folder.fingerprints import check_same_examples, check_same_initial_lora
 from raftdiff.loop.folder.initial_lora import restore_initial_lora
 from raftdiff.loop.run import Run
+from raftdiff.runtime import _compat
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.sharding import is_sharded
 from raftdiff.runtime.torch_state import default_torch_state
@@ -34,12 +39,18 @@ from raftdiff.verdict.choice import correct_for_choice
 from raftdiff.verdict.history import History
 from raftdiff.verdict.verdict import Verdict, judge_model
 
+from .evaluate_any import LoraSource, evaluate_any_lora
 from .progress import DisplayFactory, create_logging_display
-from .runs import RunLike
-from .saved_run import SavedRun, open_run
+from .runs import RunLike, resolve_run_folder
+from .saved_run import SavedRun, borrow_pipeline, open_run
 
 if TYPE_CHECKING:
     from raftdiff.pipelines.policy import PipelinePolicy
+
+REPORTS_FOLDER = "runs/evaluations"
+
+Sections = dict[str, dict[str, Any]]
+"""Settings by section and name."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,66 +59,92 @@ class LoraEvaluation:
 
     config: RunConfig
     """The settings that were used."""
-    round: int
-    """The round whose LoRA was evaluated."""
+    round: int | None
+    """The round of the run that was evaluated, or None if the LoRA was judged by a `reward` of the caller's."""
     base: Sequence[Evaluation]
     """The base model at each guidance scale."""
     aligned: Sequence[Evaluation]
     """The LoRA at each guidance scale, with its `gains` over the base model."""
     verdict: Verdict
     """The verdict. With the run's own settings, it is that of the run."""
-    overlap_warning: str | None
+    overlap_warning: str | None = None
     """A warning if the run was trained on some of the prompts."""
+    report_path: Path | None = None
+    """The report with pairs of samples. It is written only for a `reward` of the caller's: a run has its own."""
 
 
 @block_hub_kernels()
 @default_torch_state()
 def evaluate_lora(
-    run: RunLike,
+    lora: RunLike | object,
     *,
-    round: int | None = None,
-    strength: float = 1.0,
+    reward: str | Callable | Reward | Sequence[Any] | Mapping[Any, float] | None = None,
+    held_out_rewards: Sequence[str | Callable | Reward] = (),
+    prompts: PromptSource | None = None,
     model: str | Path | None = None,
     pipeline: object = None,
-    prompts: str | Path | Sequence[str] | None = None,
+    round: int | None = None,
+    strength: float = 1.0,
     seeds_per_prompt: int | None = None,
     guidance_scales: Sequence[float] | None = None,
     num_inference_steps: int | None = None,
     height: int | None = None,
     width: int | None = None,
+    max_new_tokens: int | None = None,
+    modality: Modality | None = None,
+    quantization: str | None = None,
+    use_trigger: bool = True,
+    output: str | Path | None = None,
     rewards: Mapping[str, Reward | Callable] | None = None,
     allow_code: bool = False,
     make_display: DisplayFactory = create_logging_display,
 ) -> LoraEvaluation:
-    """Compare the LoRA of a run with its base model, like `raftdiff evaluate`.
+    """Compare a LoRA with the model without it, on the same prompts and seeds, like `raftdiff evaluate`.
 
-    Arguments that are None keep the run's setting. Nothing is written to the run folder.
+    With `reward`, it judges any LoRA, and writes a report. Without it, it repeats the final evaluation of a run.
+
+        pipe.load_lora_weights("ink.safetensors")
+        result = evaluate_lora(pipe, reward="pickscore", prompts="prompts.txt")
+        result = evaluate_lora("ink.safetensors", model="sdxl.safetensors", reward="pickscore", prompts="prompts.txt")
+
+    For the LoRA of a run, arguments that are None keep the run's setting. Nothing is written to the run folder.
 
     Args:
-        run: the run folder, or its configuration.
-        round: the round whose LoRA to use, from 1. Defaults to the one that the run exports.
+        lora: a run folder or its configuration, or the file or folder of a LoRA in the format of diffusers, kohya or
+            peft. Or a diffusers pipeline with a LoRA loaded, or a pair of such a language model and its tokenizer.
+            All its active LoRAs are then judged together, and it is left unchanged.
+        reward: what to judge it by, in any form that `align` takes, or as `RewardConfig` objects with options.
+        held_out_rewards: with `reward`, further rewards that must not fall.
+        prompts: a list, a file, or a source such as `shapes:bare/24`. Take at least 12 for a clear verdict. Without
+            `reward`, no prompts of other kinds are evaluated then.
+        model: the checkpoint to use the LoRA on. For a run, another one than its own, such as a fine-tune.
+        pipeline: the loaded base model instead, or a pair of a language model and its tokenizer. It is left unchanged.
+        round: the round of a run whose LoRA to use, from 1. Defaults to the one that the run exports.
         strength: the factor that multiplies the LoRA's update; 0 is the base model.
-        model: another checkpoint to use the LoRA on, such as a distilled one or a fine-tune.
-        pipeline: the run's loaded base model, or a pair of a language model and its tokenizer. It is left unchanged.
-        prompts: a list, a file, or a source such as `shapes:bare/24`. No other prompts are evaluated then.
-        seeds_per_prompt: a fixed number of samples for each prompt. By default, more are taken while the gain is not
+        seeds_per_prompt: a fixed number of samples for each prompt. By default, more are taken while the result is not
             clear, as in the final evaluation of a run.
         guidance_scales: the guidance scales to evaluate at.
         num_inference_steps: number of denoising steps.
         height: image height in pixels.
         width: image width in pixels.
-        rewards: Reward objects or functions by name, for rewards of the run that are not registered.
+        max_new_tokens: the maximum length of a text.
+        modality: with `reward`, what `model` generates, if not images.
+        quantization: with `reward`, `nf4`, `int8` or `fp8`, for a `model` that does not fit otherwise.
+        use_trigger: with `reward`, whether the prompts of both models get the trigger that the file states.
+        output: with `reward`, the folder of the report. By default, a new one in `runs/evaluations`.
+        rewards: without `reward`, Reward objects or functions by name, for rewards of the run that are not registered.
         allow_code: whether names like `module:Class` may be imported.
         make_display: creates the progress display. Pass `raftdiff.create_display` for progress bars.
 
     Returns:
-        The evaluations of both models, and the verdict.
+        The evaluations of both models, the verdict, and the path of the report.
 
     Raises:
-        ConfigError: an argument is invalid.
-        DataError: the folder is not a run, the prompts cannot be read, or its example images have changed.
+        ConfigError: an argument is invalid or missing, or the pipeline has no LoRA that can be turned off.
+        DataError: the prompts cannot be read, or the example images of the run have changed.
         ResumeError: the run has not finished the round.
-        WeightsError: the LoRA is missing or corrupt, or the model is not the one that the run was trained on.
+        WeightsError: the LoRA is missing, corrupt or for another model, or the model is not the one that the run was
+            trained on.
 
     Examples:
         >>> result = raftdiff.evaluate_lora("runs/demo", prompts=["a red cross", "a blue circle"], seeds_per_prompt=2)
@@ -115,30 +152,190 @@ def evaluate_lora(
         >>> len(result.aligned[0].per_sample["clip"])
         4
     """
-    with open_run(run, round=round, model=model, pipeline=pipeline) as saved:
-        round = saved.find_round()
-        config = override_config(
-            restore_initial_lora(saved.config),
-            where="evaluate",
-            adapter={"targets": _list_earlier_targets(saved, round)},
-            evaluation={
-                "prompts": None if prompts is None else serialize_source(prompts),
-                "seeds_per_prompt": seeds_per_prompt,
-                "max_final_seeds": seeds_per_prompt,
-                "other_prompts": None if prompts is None else [],
-                "guidance_scales": guidance_scales,
-            },
-            sampling={
-                "num_inference_steps": num_inference_steps,
-                "sizes": [] if height or width else None,
-            },
-            model={"height": height, "width": width},
+    overrides: Sections = {
+        "evaluation": {
+            "seeds_per_prompt": seeds_per_prompt,
+            "max_final_seeds": seeds_per_prompt,
+            "guidance_scales": guidance_scales,
+        },
+        "sampling": {
+            "num_inference_steps": num_inference_steps,
+            "sizes": [] if height or width else None,
+            "max_new_tokens": max_new_tokens,
+        },
+        "model": {"height": height, "width": width},
+    }
+    if reward is None:
+        run = _require_run(lora)
+        if held_out_rewards or modality or quantization or output or not use_trigger:
+            raise ConfigError(
+                "a run is evaluated with its own rewards, model and triggers, and has its own report: to change these, "
+                "add --reward (in Python, reward=...)"
+            )
+        opened = open_run(run, round=round, model=model, pipeline=pipeline)
+        return _evaluate_run(opened, strength, prompts, overrides, rewards, allow_code, make_display)
+
+    if rewards:
+        raise ConfigError("rewards=... supplies those of a run, and reward=... replaces them: pass only one of them")
+    trained, held_out, reward_objects = _describe_rewards(reward, held_out_rewards)
+    with _open_lora(lora, round=round, strength=strength, model=model, pipeline=pipeline) as source:
+        values = _describe_generation(source, model, modality)
+        if prompts is None:
+            prompts = _get_run_prompts(source)
+        if isinstance(prompts, str | Path) or all(isinstance(prompt, str) for prompt in prompts):
+            values["evaluation"]["prompts"] = serialize_source(prompts)
+        values["evaluation"]["held_out_rewards"] = held_out
+        overrides["model"]["quantization"] = quantization
+        if quantization and source.pipeline is not None:
+            raise ConfigError("quantization is for a model that raftdiff loads: remove it, or pass model=...")
+        config = validate_settings(
+            RunConfig, {**values, "rewards": trained, "output": REPORTS_FOLDER}, where="evaluate"
         )
+        config = override_config(config, "evaluate", **overrides)
+        with make_display(config) as display:
+            config, pair, verdict, report_path = evaluate_any_lora(
+                source,
+                config,
+                prompts,
+                reward_objects,
+                use_trigger=use_trigger,
+                output=None if output is None else expand_path(output),
+                allow_code=allow_code,
+                display=display,
+            )
+    return LoraEvaluation(
+        config=config, round=None, base=pair.base, aligned=pair.aligned, verdict=verdict, report_path=report_path
+    )
+
+
+# ------------------------------------------------------------------------------------------------ any LoRA
+
+
+def _is_run(lora: RunLike) -> bool:
+    return isinstance(lora, RunConfig) or RunPaths(resolve_run_folder(lora)).has_run
+
+
+def _require_run(lora: object) -> RunLike:
+    from raftdiff.pipelines.lora.files import list_weight_files
+
+    if not isinstance(lora, RunLike):
+        raise ConfigError("a loaded model has no rewards of its own: pass reward=... and prompts=...")
+    if not _is_run(lora) and list_weight_files(resolve_run_folder(lora)):
+        raise ConfigError(
+            f"{lora} belongs to no run, so name its model and how to judge it: add --model, --reward and --prompts "
+            "(in Python, model=..., reward=... and prompts=...)"
+        )
+    return lora
+
+
+def _describe_rewards(
+    reward: object, held_out_rewards: Sequence[object]
+) -> tuple[list[object], list[object], dict[str, Reward]]:
+    """Return the settings of the rewards and of the held-out ones, and the objects among them by name."""
+    values, weights = list_weighted_rewards(reward)
+    values += held_out_rewards
+    weights += [1.0] * len(held_out_rewards)
+    names, objects = assign_reward_names([each.name if isinstance(each, RewardConfig) else each for each in values])
+    settings: list[object] = [
+        value if isinstance(value, RewardConfig) else {"name": name, "weight": weight}
+        for value, name, weight in zip(values, names, weights, strict=True)
+    ]
+    num_trained = len(settings) - len(held_out_rewards)
+    return settings[:num_trained], settings[num_trained:], objects
+
+
+@contextmanager
+def _open_lora(
+    lora: object, *, round: int | None, strength: float, model: str | Path | None, pipeline: object
+) -> Iterator[LoraSource]:
+    """Context manager that finds a LoRA and its model, and restores a model of the caller's on exit."""
+    if isinstance(lora, RunLike) and _is_run(lora):
+        with open_run(lora, round=round, model=model, pipeline=pipeline) as saved:
+            if isinstance(lora, RunConfig) or round is not None or RunPaths(expand_path(lora)).has_run:
+                file = saved.find_lora()
+            else:
+                file = expand_path(lora)
+            yield LoraSource(file=file, pipeline=saved.pipeline, strength=strength, run=saved)
+        return
+    if round is not None:
+        raise ConfigError("a round chooses among the LoRAs of a run: give its folder, or remove the round")
+    if isinstance(lora, str | Path):
+        if (model is None) == (pipeline is None):
+            raise ConfigError(
+                f"{lora} belongs to no run, so name its model with --model (in Python, model=... or pipeline=...)"
+            )
+        with nullcontext() if pipeline is None else borrow_pipeline(_check_loaded(pipeline)) as borrowed:
+            yield LoraSource(file=expand_path(lora), pipeline=borrowed, strength=strength)
+        return
+    if model is not None or pipeline is not None or strength != 1:
+        raise ConfigError(
+            "a model with a LoRA loaded is evaluated as it is: remove model, pipeline and strength, and scale its LoRA "
+            "with set_adapters()"
+        )
+    with borrow_pipeline(_check_loaded(lora), with_lora=True) as borrowed:
+        yield LoraSource(file=None, pipeline=borrowed)
+
+
+def _check_loaded(pipeline: object) -> object:
+    if hasattr(pipeline, "generate"):
+        raise ConfigError(f"{type(pipeline).__name__} is a language model: pass a pair, (model, tokenizer)")
+    if not isinstance(pipeline, tuple) and (isinstance(pipeline, Path) or not hasattr(pipeline, "__dict__")):
+        raise ConfigError(f"{short_repr(pipeline)} is no loaded model: to name a checkpoint, pass model=...")
+    return pipeline
+
+
+def _describe_generation(source: LoraSource, model: str | Path | None, modality: Modality | None) -> Sections:
+    """Return the settings that a LoRA generates with: those of its run, or else the defaults."""
+    from raftdiff.pipelines.language.model import LanguageModel
+
+    if source.run:
+        names: dict[str, Any] = {
+            "model": {"modality", *WEIGHT_SETTINGS, *GENERATION_SETTINGS["model"]},
+            "sampling": {"batch_size", "sizes", *GENERATION_SETTINGS["sampling"]},
+            "evaluation": {"guidance_scales"},
+        }
+        if get_default_device() != "cpu":  # the model may fit into this GPU only as it did in the run
+            names["model"] |= {"quantization", "offload"}
+        return source.run.config.model_dump(mode="json", include=names)
+    if source.pipeline is not None:
+        is_text = isinstance(source.pipeline, LanguageModel)
+        loaded = source.pipeline.transformer if is_text else source.pipeline
+        model = _compat.get_name_or_path(loaded) or type(loaded).__name__
+        modality = "text" if is_text else "image"
+    return {"model": {"path": str(model), "modality": modality or "image"}, "evaluation": {}}
+
+
+def _get_run_prompts(source: LoraSource) -> PromptSource:
+    if source.run is None or not source.run.config.evaluation.prompts:
+        raise ConfigError("name the prompts to evaluate on with --prompts (in Python, prompts=...)")
+    return source.run.config.evaluation.prompts
+
+
+# ------------------------------------------------------------------------------------------------ the LoRA of a run
+
+
+def _evaluate_run(
+    opened: AbstractContextManager[SavedRun],
+    strength: float,
+    prompts: PromptSource | None,
+    overrides: Sections,
+    rewards: Mapping[str, Reward | Callable] | None,
+    allow_code: bool,
+    make_display: DisplayFactory,
+) -> LoraEvaluation:
+    with opened as saved:
+        round = saved.find_round()
+        targets = _list_earlier_targets(saved, round)
+        config = override_config(restore_initial_lora(saved.config), "evaluate", adapter={"targets": targets})
+        config = override_config(config, "evaluate", **overrides)
+        if prompts is not None:
+            evaluation = {"prompts": serialize_source(prompts), "other_prompts": []}
+            config = override_config(config, "evaluate", evaluation=evaluation)
         history = History.from_reports(saved.config, read_finished_reports(saved.config.folder))
         num_candidates = max(1, len(history.rounds)) if prompts is None else 1
         if prompts is not None:
             config = _unset(config, "num_interim_prompts")
-        if height or width:
+        if overrides["model"]["height"] or overrides["model"]["width"]:
             config = _unset(config, "full_size")
         with make_display(config) as display:
             loaded_run = build(
@@ -153,8 +350,8 @@ def evaluate_lora(
             training_prompts, _ = build_prompts(saved.config)
             loaded_run = replace(loaded_run, prompts=training_prompts)
     # Votes say nothing about another use of the LoRA.
-    overrides = (prompts, guidance_scales, num_inference_steps, height, width)
-    is_as_voted = strength == 1 and not saved.is_other_model and all(value is None for value in overrides)
+    changes = (prompts, overrides["evaluation"]["guidance_scales"], *overrides["sampling"].values())
+    is_as_voted = strength == 1 and not saved.is_other_model and all(value is None for value in changes)
     blind_test = read_blind_test(saved.config.paths) if is_as_voted else None
     return LoraEvaluation(
         config=config,

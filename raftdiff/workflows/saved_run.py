@@ -136,7 +136,7 @@ def open_run(
             settings["scheduler"] = str(config.paths.scheduler)
     config = config.model_copy(update={"model": ModelConfig.model_validate(settings)})
 
-    with nullcontext() if pipeline is None else _borrow(pipeline) as borrowed:
+    with nullcontext() if pipeline is None else borrow_pipeline(pipeline) as borrowed:
         yield SavedRun(config=config, round=round, pipeline=borrowed, is_other_model=model is not None)
 
 
@@ -153,15 +153,24 @@ def _check_loadable(config: RunConfig) -> None:
 
 
 @contextmanager
-def _borrow(pipeline: Any) -> Iterator[Any]:
-    """Context manager that yields the caller's model without the LoRA of `align`, and restores both on exit."""
+def borrow_pipeline(pipeline: Any, *, with_lora: bool = False) -> Iterator[Any]:
+    """Context manager that yields the caller's model, and restores it with its LoRAs on exit.
+
+    Args:
+        pipeline: a diffusers pipeline, or a pair of a language model and its tokenizer.
+        with_lora: whether it keeps the LoRA of `align` meanwhile.
+    """
+    from peft import PeftModel
+
     from raftdiff.pipelines.language.model import LanguageModel
     from raftdiff.pipelines.lora.apply import remove_policy_lora
     from raftdiff.pipelines.state import restore_pipeline
 
     if isinstance(pipeline, tuple):
         model, tokenizer = pipeline
+        model = model.get_base_model() if isinstance(model, PeftModel) else model  # which has the LoRA layers
         pipeline = LanguageModel(transformer=model, tokenizer=tokenizer)
     with restore_pipeline(pipeline, keep_lora=False):
-        remove_policy_lora(pipeline)
+        if not with_lora:
+            remove_policy_lora(pipeline)
         yield pipeline

@@ -1,0 +1,66 @@
+"""A model with frozen LoRAs of any origin, to compare with the same model without them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from typing import Any
+
+from peft.tuners.tuners_utils import BaseTunerLayer
+
+from raftdiff.core.errors import ConfigError
+from raftdiff.core.policy import AdaptedSampler
+from raftdiff.core.types import Prompt, Sample
+from raftdiff.runtime.memory import list_modules
+
+from .lora.lora import lora_enabled
+from .sampler import PipelineSampler
+
+
+class LoraSampler(AdaptedSampler):
+    """A sampler whose reference is its pipeline with all LoRAs disabled. Nothing can be trained.
+
+    Args:
+        sampler: it must not cache prompt encodings if a text encoder has a LoRA.
+    """
+
+    def __init__(self, sampler: PipelineSampler):
+        self.sampler = sampler
+        self.modality = sampler.modality
+        self.denoiser = sampler.denoiser
+        self.guidance_scale = sampler.guidance_scale
+
+    def sample(self, prompts: Sequence[Prompt], seeds: Sequence[int], **options: Any) -> list[Sample]:
+        """See `Sampler.sample`."""
+        return self.sampler.sample(prompts, seeds, **options)
+
+    def use_size(self, size: Sequence[int]) -> AbstractContextManager[None]:
+        """See `Sampler.use_size`."""
+        return self.sampler.use_size(size)
+
+    def encode(self, prompts: Sequence[Prompt]) -> None:
+        """See `Sampler.encode`."""
+        self.sampler.encode(prompts)
+
+    def length(self, prompt: Prompt) -> int:
+        """See `Sampler.length`."""
+        return self.sampler.length(prompt)
+
+    def reference(self) -> AbstractContextManager[None]:
+        """Disable the LoRAs of all components inside the context. See `AdaptedSampler.reference`."""
+        return lora_enabled(list_modules(self.sampler.pipeline), enabled=False)
+
+
+def check_has_separate_lora(pipeline: Any) -> None:
+    """Raise ConfigError unless a pipeline has an active LoRA that can be turned off without changing its weights."""
+    name = type(pipeline).__name__
+    layers = [
+        layer for module in list_modules(pipeline) for layer in module.modules() if isinstance(layer, BaseTunerLayer)
+    ]
+    if any(layer.merged for layer in layers):
+        raise ConfigError(f"the LoRA of this {name} is fused into its weights: call unfuse_lora() first")
+    if not any(layer.active_adapters and not layer.disable_adapters for layer in layers):
+        raise ConfigError(
+            f"this {name} has no active LoRA, or only one that is merged into its weights: load one with "
+            "load_lora_weights(), or pass its file and the base model, evaluate_lora(file, pipeline=pipe, ...)"
+        )

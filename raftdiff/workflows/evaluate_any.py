@@ -1,0 +1,226 @@
+"""Compare a LoRA of any origin with the model without it, by rewards that the caller chooses."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from raftdiff.assembly.build import build_sampler, load_model
+from raftdiff.assembly.checks import check_rewards
+from raftdiff.assembly.devices import build_accelerator, resolve_device, resolve_dtypes
+from raftdiff.assembly.prompts import add_triggers, build_other_prompts, load_model_prompts
+from raftdiff.assembly.rewards import build_reward
+from raftdiff.assembly.triggers import (
+    combine_triggers,
+    describe_triggers,
+    read_base_triggers,
+    read_lora_triggers,
+    warn_if_trigger_is_unstated,
+)
+from raftdiff.config.overrides import override_config
+from raftdiff.config.paths import find_unused_name
+from raftdiff.config.recipes import fill_rounds
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.errors import ConfigError
+from raftdiff.core.layout import RunPaths
+from raftdiff.core.reward import Reward, WeightedReward
+from raftdiff.core.types import PairedEvaluation, Prompt
+from raftdiff.data.prompts import PromptSource
+from raftdiff.loop.context import Context, Display
+from raftdiff.loop.evaluation.final_evaluation import FinalEvaluation
+from raftdiff.loop.evaluation.references import set_reward_baselines
+from raftdiff.loop.trial import check_rewards_score_alone
+from raftdiff.reporting.report import write_evaluation_report
+from raftdiff.reward_models.requirements import (
+    check_any_prompt_has_reward,
+    check_each_prompt_has_reward,
+    describe_coverage,
+    list_columns,
+)
+from raftdiff.runtime.batches import explain_out_of_memory
+from raftdiff.runtime.checks import CheckLog
+from raftdiff.runtime.distributed import detect_lost_peers, shared_temporary_directory
+from raftdiff.runtime.interrupts import handle_stop_signals
+from raftdiff.storage.files import wrap_os_errors
+from raftdiff.training.drift import make_probe_batcher
+from raftdiff.verdict.history import History
+from raftdiff.verdict.verdict import Verdict, judge_model
+
+from .saved_run import SavedRun
+
+if TYPE_CHECKING:
+    from raftdiff.pipelines.adapted_sampler import LoraSampler
+
+ADAPTER_NAME = "evaluated"
+
+
+@dataclass(frozen=True, kw_only=True)
+class LoraSource:
+    """A LoRA, and the model that it is for."""
+
+    file: Path | None
+    """Its file or folder. None if it is loaded into `pipeline`."""
+    pipeline: Any = None
+    """The caller's loaded model, instead of `model.path`."""
+    strength: float = 1.0
+    run: SavedRun | None = None
+    """The run that trained it, if any, whose base model is verified."""
+
+    @property
+    def name(self) -> str:
+        """The name of its report."""
+        if self.run:
+            return self.run.config.name
+        return self.file.resolve().name.removesuffix(".safetensors") if self.file else "lora"
+
+
+@explain_out_of_memory()
+@detect_lost_peers()
+def evaluate_any_lora(
+    lora: LoraSource,
+    config: RunConfig,
+    prompts: PromptSource,
+    reward_objects: Mapping[str, Reward],
+    *,
+    use_trigger: bool,
+    output: Path | None,
+    allow_code: bool,
+    display: Display,
+) -> tuple[RunConfig, PairedEvaluation, Verdict, Path]:
+    """Give a LoRA the final evaluation of a run, and write a report. See `evaluate_lora` for the arguments and errors.
+
+    Returns:
+        The settings that were used, the evaluations on `prompts`, the verdict, and the path of the report.
+    """
+    from raftdiff.pipelines.lora.files import find_lora_file
+
+    if lora.file:
+        find_lora_file(lora.file)  # before the model is loaded
+    check_rewards(config, reward_objects, needs_gradients=False, allow_code=allow_code)
+    held_out = load_model_prompts(prompts, config.model, lora.pipeline)
+    other_prompts = build_other_prompts(config, held_out, lora.pipeline)
+    if use_trigger and (triggers := _read_triggers(lora, config)):
+        config = override_config(config, adapter={"triggers": triggers})
+        held_out = add_triggers(held_out, triggers)
+        display.log(describe_triggers(triggers))
+    if output and RunPaths(output).has_run:
+        raise ConfigError(f"{output} is a run folder, whose report would be replaced: choose another output")
+    report_path = RunPaths(output or Path(config.output, find_unused_name(config.output, lora.name))).report
+
+    accelerator = build_accelerator(config)
+    device = resolve_device(config, accelerator, lora.pipeline)
+    config = resolve_dtypes(
+        config, device, pipeline=lora.pipeline, reward_objects=reward_objects, allow_code=allow_code
+    )
+    config = fill_rounds(config, num_held_out=len(held_out))
+    reward_configs = [*config.rewards, *config.evaluation.held_out_rewards]
+    display.stage(0, "load", 1 + len(reward_configs))
+    columns = list_columns(held_out)
+    rewards = []
+    for reward in reward_configs:
+        options: dict[str, Any] = {"reward_objects": reward_objects, "columns": columns, "allow_code": allow_code}
+        rewards.append(build_reward(reward, device=str(device), **options))
+        display.advance()
+    _check_coverage(rewards, held_out, display)
+    policy = _load_policy(lora, config, str(device))
+    policy.sampler.check_prompts([*held_out, *other_prompts])
+    display.advance()
+
+    checks = CheckLog()
+    with (
+        shared_temporary_directory(accelerator, Path(config.output)) as scratch,
+        handle_stop_signals() as stop,
+        checks.activate(strict=config.strict_checks),
+    ):
+        batcher = make_probe_batcher(config, accelerator)
+        context = Context(config=config, accelerator=accelerator, batcher=batcher, display=display, stop=stop)
+        folder = Path(scratch)
+        set_reward_baselines([weighted.reward for weighted in rewards], policy, held_out, context, folder)
+        _try_rewards(policy, rewards, held_out[0])
+        with wrap_os_errors(report_path):  # fail now, and not after the evaluation
+            report_path.parent.mkdir(parents=True, exist_ok=True)
+        display.on_forecast(0.0, 0.0, is_final=True)
+        evaluation = FinalEvaluation(
+            policy=policy,
+            rewards=rewards[: len(config.rewards)],
+            held_out_rewards=rewards[len(config.rewards) :],
+            prompts=held_out,
+            other_prompts=other_prompts,
+            is_offline=True,  # what the LoRA was trained on is not known
+            context=context,
+            folder=folder,
+            round=1,
+            name="the LoRA",
+        )
+        final = dict(evaluation.take_remaining_looks({}))
+        pair = final["held-out"]
+        verdict = judge_model(History.from_pair(config, pair), final)
+        if accelerator.is_main_process:
+            warnings = [check.warning for check in checks if check.warning]
+            write_evaluation_report(
+                report_path, config, pair, verdict, title=lora.name, folder=folder, warnings=warnings
+            )
+    return config, pair, verdict, report_path
+
+
+def _read_triggers(lora: LoraSource, config: RunConfig) -> list[str]:
+    if lora.file is None:
+        return read_base_triggers(config.model)
+    warn_if_trigger_is_unstated(lora.file)
+    return combine_triggers([read_lora_triggers(lora.file), read_base_triggers(config.model)])
+
+
+def _check_coverage(rewards: Sequence[WeightedReward], prompts: Sequence[Prompt], display: Display) -> None:
+    requirements = {weighted.reward.name: weighted.reward.requirement for weighted in rewards}
+    for name, requirement in requirements.items():
+        check_any_prompt_has_reward({name: requirement}, prompts, "prompts")
+    check_each_prompt_has_reward(requirements, prompts, "prompts")
+    for line in describe_coverage(requirements, prompts, "prompts"):
+        display.log(line)
+
+
+def _try_rewards(policy: LoraSampler, rewards: Sequence[WeightedReward], prompt: Prompt) -> None:
+    """Check the rewards as the trial step of a run does."""
+    for weighted in rewards:
+        weighted.reward.probe_server()
+    with policy.reference():
+        [sample] = policy.sample([prompt], [0])
+    if sample.invalid_reason is None:
+        check_rewards_score_alone(rewards, sample)
+
+
+def _load_policy(lora: LoraSource, config: RunConfig, device: str) -> LoraSampler:
+    """Load the model and the LoRA as `raftdiff sample` does."""
+    from raftdiff.pipelines.adapted_sampler import LoraSampler, check_has_separate_lora
+    from raftdiff.pipelines.lora.apply import scale_lora
+    from raftdiff.pipelines.lora.lora import inject_frozen_lora, list_adapters
+    from raftdiff.pipelines.lora.names import group_by_component
+    from raftdiff.pipelines.lora.read import read_lora
+    from raftdiff.runtime.memory import list_modules, list_text_encoders
+
+    pipeline = load_model(config.model, device) if lora.pipeline is None else lora.pipeline
+    weights = {}
+    if lora.file is None:
+        check_has_separate_lora(pipeline)
+        adapted = [module for module in list_modules(pipeline) if list_adapters(module)]
+    elif any(list_adapters(module) for module in list_modules(pipeline)):
+        raise ConfigError(
+            f"this {type(pipeline).__name__} already has a LoRA: to evaluate that one, call evaluate_lora(pipe, ...); "
+            f"to evaluate {lora.file}, call unload_lora_weights() first"
+        )
+    else:
+        weights = scale_lora(pipeline, read_lora(lora.file, pipeline), lora.strength)
+        adapted = [getattr(pipeline, component) for component in group_by_component(weights)]
+
+    # Otherwise the sampler would give both models the same cached encodings of the prompts.
+    has_encoder_lora = any(encoder in adapted for encoder in list_text_encoders(pipeline))
+    adapter = config.adapter.model_copy(update={"text_encoders": has_encoder_lora})
+    sampler = build_sampler(config.model_copy(update={"adapter": adapter}), pipeline)
+    if lora.run and config.model.quantization in (None, lora.run.config.model.quantization):
+        lora.run.verify(sampler.pipeline)
+    inject_frozen_lora(sampler.pipeline, weights, ADAPTER_NAME)
+    for module in list_modules(sampler.pipeline):
+        module.eval()  # peft adds layers in training mode
+    return LoraSampler(sampler)

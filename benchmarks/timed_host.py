@@ -175,18 +175,18 @@ def stop_after_second_round(publishing: Any, evaluation: Any, stopwatch: Stopwat
         stopwatch.seconds.clear()
         return report
 
-    def publish(session: Any, report: Any, earlier: Any) -> None:
-        publish_round(session, report, earlier)
+    def publish(context: Any, report: Any, earlier: Any) -> None:
+        publish_round(context, report, earlier)
         stopwatch.lap()
         parts = stopwatch.seconds
         if report.round == 1:
             seconds["evaluation"] = parts["evaluation"] + parts["tracker"]
-            evaluation.evaluate_if_due = lambda session, report, earlier: report
+            evaluation.evaluate_if_due = lambda context, report, earlier: report
             parts.clear()
             return
         seconds.update(round=parts["round"] + parts["tracker"], report=parts["report"])
         Path("seconds.json").write_text(json.dumps(seconds), encoding="utf-8")
-        weights = torch.nn.utils.parameters_to_vector(session.run.policy.parameters())
+        weights = torch.nn.utils.parameters_to_vector(context.run.policy.parameters())
         Path("weights.bin").write_bytes(weights.detach().numpy().tobytes())
         raise SystemExit
 

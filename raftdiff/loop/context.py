@@ -6,16 +6,17 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
-from functools import cache
+from functools import cache, cached_property, partial
 from pathlib import Path
 from typing import Protocol
 
 from accelerate import Accelerator
 
 from raftdiff.config.schema import RunConfig
-from raftdiff.core.types import RoundReport, Sample
+from raftdiff.core.types import RoundReport, Sample, StageCost
 from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.cost_tracker import CostTracker
+from raftdiff.runtime.distributed import all_reduce_sum
 from raftdiff.runtime.interrupts import StopRequest
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
 from raftdiff.verdict.diversity import Signature
@@ -76,9 +77,9 @@ BaseImageCache = Callable[["Context", Sequence[Sample], SampleStore, float], Abs
 """Returns a context manager in which the base model generates these jobs into a store, at a guidance scale."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(kw_only=True)
 class Context:
-    """The settings, processes, progress display and stop request of the stages that generate and score samples."""
+    """Where the stages run: their settings, processes, stores, progress display and stop request."""
 
     config: RunConfig
     accelerator: Accelerator
@@ -97,6 +98,20 @@ class Context:
     base_signatures: dict[Path, list[Signature]] = field(default_factory=dict)
     """The signatures of the base model's held-out samples, by the folder of their store."""
 
+    @cached_property
+    def store(self) -> SampleStore:
+        """The store of the rounds' samples and scores, in the run folder."""
+        return SampleStore(self.config.folder)
+
+    @property
+    def is_main(self) -> bool:
+        """Whether this process writes the files that all share, such as checkpoints and metrics."""
+        return self.accelerator.is_main_process
+
+    def wait_for_everyone(self) -> None:
+        """Wait until all processes have called this."""
+        self.accelerator.wait_for_everyone()
+
     @property
     def quiet(self) -> Context:
         """The same without progress, for work that the present stage does not count."""
@@ -110,3 +125,22 @@ class Context:
         """Show the start of a stage, and return a context manager that adds the cost of its block to that stage."""
         self.display.stage(round, name, total)
         return self.cost_tracker.stage(name)
+
+    def collect_costs(self) -> tuple[StageCost, ...]:
+        """Return `sum_costs`, and start counting again."""
+        costs = self.sum_costs()
+        self.cost_tracker.reset()
+        return costs
+
+    def sum_costs(self) -> tuple[StageCost, ...]:
+        """Return the costs of the stages so far, with the work summed over all processes, which must all call this."""
+        all_reduce = partial(all_reduce_sum, self.accelerator)
+        return tuple(
+            replace(
+                cost,
+                passes=int(all_reduce(cost.passes)),
+                decodes=int(all_reduce(cost.decodes)),
+                scorings=int(all_reduce(cost.scorings)),
+            )
+            for cost in self.cost_tracker.list_costs()
+        )

@@ -25,7 +25,7 @@ from raftdiff.verdict.verdict import advise_on_trade
 
 from .budget import count_block_rounds, get_stop_reason
 from .folder.checkpointing import restore_learner
-from .run import Run, Session
+from .run import Run, RunContext
 
 MAX_SETBACKS = 2  # times that a run goes back, before it stops
 MIN_COUNT_TO_ACT = 12  # evaluation prompts; fewer are too little evidence to give up training for
@@ -117,22 +117,22 @@ def compute_next_phase(run: Run, reports: Sequence[RoundReport], decision: Decis
     return replace(phase, lr_scale=SETBACK_FACTOR**num_setbacks * phase.lr_scale, undone_rounds=last_round - origin)
 
 
-def go_back(session: Session, decision: Decision, phase: Phase) -> None:
+def go_back(context: RunContext, decision: Decision, phase: Phase) -> None:
     """Restore the round of a decision, before the round with this phase. All processes must call this."""
-    restore_learner(session, session.checkpoints.load(decision.round))
+    restore_learner(context, context.checkpoints.load(decision.round))
     origin = f"round {decision.round}" if decision.round else "the base model"
     action = f"going back to {origin}, with {phase.lr_scale:g} times the step size"
-    session.run.display.log(f"round {phase.sampled_round - 1}: {decision.reason}; {action}")
+    context.display.log(f"round {phase.sampled_round - 1}: {decision.reason}; {action}")
     if decision.advice:
-        session.run.display.log(decision.advice)
+        context.display.log(decision.advice)
 
 
-def have_scores_fallen(session: Session, reports: Sequence[RoundReport]) -> bool:
+def have_scores_fallen(context: RunContext, reports: Sequence[RoundReport]) -> bool:
     """Return whether a block of rounds has ended whose own samples scored clearly below those of the earlier rounds.
 
     That costs no pass, but is only a hint at harm, because each round has other prompts.
     """
-    run = session.run
+    run = context.run
     num_rounds = count_block_rounds(run.config)
     if not run.config.evaluation.early_stopping or run.algorithm.trains_on == "data" or reports[-1].round % num_rounds:
         return False

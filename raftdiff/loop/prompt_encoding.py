@@ -12,22 +12,22 @@ from raftdiff.runtime.distributed import rank_slice
 from raftdiff.runtime.memory import OffloadManager
 
 from .generation import make_jobs_without_trigger
-from .run import Run, Session
+from .run import Run, RunContext
 
 MAX_PROMPTS = 1024  # limits the wait for the first round; they take 4 GB of disk for FLUX.1
 
 
-def encode_prompts_ahead(session: Session, first_round: int) -> None:
+def encode_prompts_ahead(context: RunContext, first_round: int) -> None:
     """Fill the policy's prompt cache, if its text encoders are offloaded. Each process takes a part of the prompts.
 
     This only saves transfers. A prompt that is not in the cache later is encoded then, such as one beyond
     `MAX_PROMPTS`.
 
     Args:
-        session: the run in progress.
+        context: that of the run.
         first_round: the first round that is not finished, from 1.
     """
-    run = session.run
+    run = context.run
     if not isinstance(run.offloading, OffloadManager) or run.policy.modality != "image":
         return
     prompts_by_id = {}
@@ -39,10 +39,10 @@ def encode_prompts_ahead(session: Session, first_round: int) -> None:
     prompts = rank_slice(run.accelerator, list(prompts_by_id.values()))
     batch_size = run.config.sampling.batch_size
     for start in range(0, len(prompts), batch_size):
-        session.stop.check()
+        context.stop.check()
         batch = prompts[start : start + batch_size]
         run.policy.encode(batch)
-        session.context.advance(len(batch))
+        context.advance(len(batch))
 
 
 def _iter_prompts(run: Run, first_round: int) -> Iterator[Prompt]:

@@ -16,7 +16,7 @@ from .folder import publishing
 from .folder.new_run_advice import check_run_format, explain_new_run
 from .folder.resume import back_up_run, explain_how_to_resume, start_or_resume
 from .prompt_encoding import encode_prompts_ahead
-from .run import Run, Session, open_session
+from .run import Run, RunContext, open_run
 from .time_left import show_time_left
 
 
@@ -47,28 +47,28 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
         PeerError: another process of the run has exited or cannot be reached.
     """
     check_run_format(run.config.folder, has_user_objects=run.has_user_objects)  # before the lock is written
-    with explain_how_to_resume(run), open_session(run) as session:
+    with explain_how_to_resume(run), open_run(run) as context:
         with explain_new_run(run):
-            first_step = start_or_resume(session, resume=resume)
-        with back_up_run(session), run.tracker:
-            reports = read_metrics(session.paths.metrics)
+            first_step = start_or_resume(context, resume=resume)
+        with back_up_run(context), run.tracker:
+            reports = read_metrics(context.paths.metrics)
             show_time_left(run, reports)
-            encode_prompts_ahead(session, first_round=max(1, len(reports)))
+            encode_prompts_ahead(context, first_round=max(1, len(reports)))
             if not reports:
-                reports.append(publishing.publish_base(session, evaluate_base(session)))
-            with publishing.export_if_sampling_fails(session, reports):
-                take_rounds(session, reports, first_step=first_step)
-                with publishing.export_if_evaluation_fails(session, reports):
-                    complete_last_report(session, reports)
-            return publishing.finish_run(session, reports)
+                reports.append(publishing.publish_base(context, evaluate_base(context)))
+            with publishing.export_if_sampling_fails(context, reports):
+                take_rounds(context, reports, first_step=first_step)
+                with publishing.export_if_evaluation_fails(context, reports):
+                    complete_last_report(context, reports)
+            return publishing.finish_run(context, reports)
 
 
-def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int = 0) -> None:
+def take_rounds(context: RunContext, reports: list[RoundReport], *, first_step: int = 0) -> None:
     """Run the remaining rounds, or until there is a reason to stop.
 
     The report of each new round is appended to `reports`. The first of them resumes at optimizer step `first_step`.
     """
-    run = session.run
+    run = context.run
     base = reports[0].evaluations[0]
     first_round = reports[-1].round + 1
     for round in range(first_round, run.config.rounds + 1):
@@ -80,20 +80,20 @@ def take_rounds(session: Session, reports: list[RoundReport], *, first_step: int
             return
         phase = early_stopping.compute_next_phase(run, reports, decision)
         if decision.action == "go back" and first_step == 0:  # a round that resumes has gone back already
-            early_stopping.go_back(session, decision, phase)
-        prompts = sampling.choose_prompts(session, phase.sampled_round, [report.tied_prompts for report in reports[1:]])
+            early_stopping.go_back(context, decision, phase)
+        prompts = sampling.choose_prompts(context, phase.sampled_round, [report.tied_prompts for report in reports[1:]])
         if round == first_round:
-            prompts = time_limit.limit_prompts(session, phase, prompts, reports)
-        with session.learner.use_ema():  # a run that averages its weights also samples with the average
-            samples = sampling.sample_round(session, phase, prompts)
-        groups, moments = scoring.score_round(session, phase, samples, reports[-1].moments)
-        examples = selection.select(session, round, phase, prompts, groups)
-        metrics = train_stage.train_round(session, round, phase, groups, examples, reports, first_step=first_step)
-        report = publishing.summarize_round(session, round, phase, groups, moments, examples, metrics, base)
-        report = evaluate_if_due(session, report, reports)
-        publishing.publish_round(session, report, reports)
+            prompts = time_limit.limit_prompts(context, phase, prompts, reports)
+        with context.learner.use_ema():  # a run that averages its weights also samples with the average
+            samples = sampling.sample_round(context, phase, prompts)
+        groups, moments = scoring.score_round(context, phase, samples, reports[-1].moments)
+        examples = selection.select(context, round, phase, prompts, groups)
+        metrics = train_stage.train_round(context, round, phase, groups, examples, reports, first_step=first_step)
+        report = publishing.summarize_round(context, round, phase, groups, moments, examples, metrics, base)
+        report = evaluate_if_due(context, report, reports)
+        publishing.publish_round(context, report, reports)
         reports.append(report)
-        if session.resume_step is not None:
+        if context.resume_step is not None:
             run.display.log(f"the time limit has cut round {round} short; complete it with {run.resume_hint}")
             return
         first_step = 0

@@ -1,11 +1,11 @@
-"""The objects of a run, and the state that its stages share."""
+"""What a run is built of (`Run`), and where it runs (its context)."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
 
@@ -15,15 +15,16 @@ from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.run_commands import format_resume
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
+from raftdiff.core.layout import RunPaths
 from raftdiff.core.policy import Policy, Sampler
 from raftdiff.core.references import ReferenceReward
 from raftdiff.core.reward import WeightedReward
-from raftdiff.core.types import Example, Prompt, Sample, StageCost
+from raftdiff.core.types import Example, Prompt, Sample
 from raftdiff.reporting.tracking import Tracker
 from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.checks import CheckLog
 from raftdiff.runtime.cost_tracker import CostTracker, TimeBudget
-from raftdiff.runtime.distributed import all_reduce_sum, detect_lost_peers
+from raftdiff.runtime.distributed import detect_lost_peers
 from raftdiff.runtime.interrupts import StopRequest, handle_stop_signals
 from raftdiff.storage.cache import Cache
 from raftdiff.storage.checkpoints import CheckpointManager
@@ -121,6 +122,11 @@ class Run:
         return make_probe_batcher(self.config, self.accelerator)
 
     @property
+    def reward_weights(self) -> dict[str, float]:
+        """The weight of each training reward by its name."""
+        return {weighted.reward.name: weighted.weight for weighted in self.rewards}
+
+    @property
     def reference_rewards(self) -> list[ReferenceReward]:
         """The rewards that compare with example images, those for training first."""
         rewards = [weighted.reward for weighted in (*self.rewards, *self.held_out_rewards)]
@@ -160,33 +166,45 @@ class Run:
         return f"`{format_resume(self.config, has_user_objects=self.has_user_objects)}`"
 
 
-class Session:
-    """A run in progress in this process, with the state that its stages share.
+@dataclass(kw_only=True)
+class RunContext(Context):
+    """The context of a run that trains: it also has the learner, and what writes to the run folder."""
 
-    `lock` is the lock of the run folder, in the process that writes to it.
-    """
+    run: Run
+    checkpoints: CheckpointManager
+    remote_copy: RemoteCopy
+    lock: RunLock | None = None
+    """The lock of the run folder, in the process that writes to it."""
+    report_budget: TimeBudget = field(default_factory=lambda: TimeBudget(MAX_REPORT_TIME_FRACTION))
+    resume_step: int | None = None
+    """If the time limit has cut the current round short, the step from which `resume` completes it."""
 
-    def __init__(self, run: Run, stop: StopRequest, lock: RunLock | None = None):
-        self.run = run
-        self.config = run.config
-        self.stop = stop
-        self.folder = run.config.folder
-        self.paths = run.config.paths
-        self.store = SampleStore(self.folder)
-        self.checkpoints = CheckpointManager(self.paths.checkpoints)
-        self.context = run.create_context(stop)
-        self.cost_tracker = self.context.cost_tracker
-        self.stage = self.context.stage
-        self.report_budget = TimeBudget(MAX_REPORT_TIME_FRACTION)
-        self.wait_for_everyone = run.accelerator.wait_for_everyone
-        self.is_main = run.accelerator.is_main_process
-        """Whether this process writes the checkpoints, the metrics, the report and the remote copy."""
-        self.reward_weights = {weighted.reward.name: weighted.weight for weighted in run.rewards}
-        """The weight of each training reward by its name."""
-        self.resume_step: int | None = None
-        """If the time limit has cut the current round short, the step from which `resume` completes it."""
-        self.remote_copy = RemoteCopy(self.folder, run.config.remote_uri if self.is_main else None)
-        self._lock = lock
+    @classmethod
+    def create(cls, run: Run, stop: StopRequest, lock: RunLock | None = None) -> RunContext:
+        """Return the context of a run in this process. See `open_run` for one that takes the lock."""
+        config = run.config
+        return cls(
+            **vars(run.create_context(stop)),
+            run=run,
+            checkpoints=CheckpointManager(config.paths.checkpoints),
+            remote_copy=RemoteCopy(config.folder, config.remote_uri if run.accelerator.is_main_process else None),
+            lock=lock,
+        )
+
+    @property
+    def folder(self) -> Path:
+        """The run folder."""
+        return self.config.folder
+
+    @cached_property
+    def paths(self) -> RunPaths:
+        """The files of the run folder."""
+        return self.config.paths
+
+    @property
+    def evaluation_store(self) -> SampleStore:
+        """The store of the held-out samples at the first guidance scale."""
+        return self.open_evaluation_store(self.folder, self.run.guidance_scale)
 
     @cached_property
     def learner(self) -> Learner:
@@ -196,39 +214,20 @@ class Session:
         if run.micro_batch_size:
             training = config.training.model_copy(update={"micro_batch_size": run.micro_batch_size})
             config = config.model_copy(update={"training": training})
-        base_samples = _iter_base_samples(run, self.context, self.open_evaluation_store())
+        base_samples = self._iter_base_samples()
         return Learner(
-            run.policy, run.algorithm, config, base_samples, accelerator=run.accelerator, batcher=run.batcher
+            run.policy, run.algorithm, config, base_samples, accelerator=self.accelerator, batcher=self.batcher
         )
+
+    def _iter_base_samples(self) -> Iterator[Sample]:
+        """Yield the base model's held-out samples. The learner exists before they do, and reads them in a round."""
+        run = self.run
+        jobs = make_held_out_jobs(run.config, run.held_out)
+        yield from load_base_samples(self, run.policy, jobs, self.evaluation_store, run.guidance_scale)
 
     def release_learner(self) -> None:
         """Free the optimizer state and the copies of the trained weights."""
         vars(self).pop("learner", None)
-
-    def open_evaluation_store(self) -> SampleStore:
-        """Open the store of the held-out samples at the first guidance scale."""
-        return self.context.open_evaluation_store(self.folder, self.run.guidance_scale)
-
-    # -- costs ----------------------------------------------------------------------------------------------------
-
-    def collect_costs(self) -> tuple[StageCost, ...]:
-        """Return `sum_costs`, and start counting again."""
-        costs = self.sum_costs()
-        self.cost_tracker.reset()
-        return costs
-
-    def sum_costs(self) -> tuple[StageCost, ...]:
-        """Return the costs of the stages so far, with the work summed over all processes, which must all call this."""
-        all_reduce = partial(all_reduce_sum, self.run.accelerator)
-        return tuple(
-            replace(
-                cost,
-                passes=int(all_reduce(cost.passes)),
-                decodes=int(all_reduce(cost.decodes)),
-                scorings=int(all_reduce(cost.scorings)),
-            )
-            for cost in self.cost_tracker.list_costs()
-        )
 
     def check_lock(self) -> None:
         """Check that this process still holds the lock, if it took one. Call this before publishing anything.
@@ -236,24 +235,18 @@ class Session:
         Raises:
             RunLockedError: another process may write to the run folder.
         """
-        if self._lock is not None:
-            self._lock.check()
-
-
-def _iter_base_samples(run: Run, context: Context, store: SampleStore) -> Iterator[Sample]:
-    """Yield the base model's held-out samples. The learner exists before they do, and reads them in a round."""
-    jobs = make_held_out_jobs(run.config, run.held_out)
-    yield from load_base_samples(context, run.policy, jobs, store, run.guidance_scale)
+        if self.lock is not None:
+            self.lock.check()
 
 
 @contextmanager
-def open_session(run: Run) -> Iterator[Session]:
+def open_run(run: Run) -> Iterator[RunContext]:
     """Context manager that locks the run folder, handles stop signals, offloads frozen models, and logs checks."""
     lock = RunLock(run.config.folder) if run.accelerator.is_main_process else None
     log_checks = run.checks.activate(strict=run.config.strict_checks)
     with lock or nullcontext(), handle_stop_signals() as stop, detect_lost_peers(), run.offloading, log_checks:
-        session = Session(run, stop, lock)
+        context = RunContext.create(run, stop, lock)
         try:
-            yield session
+            yield context
         finally:
-            session.release_learner()  # the offloaded models return to the GPU next
+            context.release_learner()  # the offloaded models return to the GPU next

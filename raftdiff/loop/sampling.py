@@ -12,18 +12,18 @@ from raftdiff.storage.files import RESTORE_HINT
 from raftdiff.verdict.validity import check_finite
 
 from .generation import generate_missing, list_stored_jobs, make_round_jobs, sample_rollouts
-from .run import Session
+from .run import RunContext
 
 
-def choose_prompts(session: Session, round: int, tied_ids: Sequence[Sequence[str]]) -> list[Prompt]:
+def choose_prompts(context: RunContext, round: int, tied_ids: Sequence[Sequence[str]]) -> list[Prompt]:
     """Choose the prompts of a round. `tied_ids` has the `RoundReport.tied_prompts` of each finished round, from 1."""
-    config = session.config
+    config = context.config
     return choose_round_prompts(
-        session.run.prompts, round=round - 1, per_round=config.prompts.per_round, seed=config.seed, tied_ids=tied_ids
+        context.run.prompts, round=round - 1, per_round=config.prompts.per_round, seed=config.seed, tied_ids=tied_ids
     )
 
 
-def sample_round(session: Session, phase: Phase, prompts: Sequence[Prompt]) -> list[Sample]:
+def sample_round(context: RunContext, phase: Phase, prompts: Sequence[Prompt]) -> list[Sample]:
     """Generate the samples of round `phase.sampled_round`, or list them if they are stored already.
 
     The teacher samples if there is one; otherwise the policy does.
@@ -35,8 +35,8 @@ def sample_round(session: Session, phase: Phase, prompts: Sequence[Prompt]) -> l
         DataError: the phase reuses the samples of an earlier round, and some of them are missing.
         SamplingError: the model generates NaN or infinite values.
     """
-    run = session.run
-    store = session.store
+    run = context.run
+    store = context.store
     round = phase.sampled_round
     if not run.algorithm.samples:
         return []
@@ -52,7 +52,7 @@ def sample_round(session: Session, phase: Phase, prompts: Sequence[Prompt]) -> l
 
     sampler = run.teacher or run.policy
     generate = partial(sample_rollouts, sampler, run.config, run.algorithm.noise_level)
-    with session.stage(round, "sample", len(jobs)):
-        samples = generate_missing(session.context, sampler, generate, jobs, store, round, rewards=run.rewards)
+    with context.stage(round, "sample", len(jobs)):
+        samples = generate_missing(context, sampler, generate, jobs, store, round, rewards=run.rewards)
     check_finite(samples, run.config, trained_rounds=0 if run.teacher else round - 1)
     return samples

@@ -12,30 +12,30 @@ from raftdiff.functional.selection import compute_mix_counts
 from raftdiff.storage.samples import SampleStore
 
 from .generation import make_round_jobs
-from .run import Session
+from .run import RunContext
 from .stored_scores import group_scored_samples
 
 
 def select(
-    session: Session, round: int, phase: Phase, prompts: Sequence[Prompt], groups: Sequence[Group]
+    context: RunContext, round: int, phase: Phase, prompts: Sequence[Prompt], groups: Sequence[Group]
 ) -> Sequence[Example]:
     """Choose the examples to train on, and record which of the round's samples are among them.
 
     Returns:
         The algorithm's selection, followed by replayed and user-supplied examples. If it is offline, `run.data`.
     """
-    run = session.run
+    run = context.run
     if run.algorithm.trains_on == "data":
         return run.data
     if not run.algorithm.samples:
         groups = group_jobs(make_round_jobs(run.config, prompts, round))
         return run.algorithm.select(groups, round=round, seed=run.config.seed, phase=phase)
-    with session.cost_tracker.stage("select"):
+    with context.cost_tracker.stage("select"):
         examples = run.algorithm.select(groups, round=round, seed=run.config.seed, phase=phase)
-        if session.is_main:
-            session.store.write_selection(round, examples, sampled_round=phase.sampled_round)
+        if context.is_main:
+            context.store.write_selection(round, examples, sampled_round=phase.sampled_round)
         replayed_rounds = range(1, round) if run.config.algorithm.replay else []
-        replay_buffer = _ReplayBuffer(session.store, replayed_rounds)
+        replay_buffer = _ReplayBuffer(context.store, replayed_rounds)
         data = () if run.algorithm.trains_on == "samples and data" else run.data  # then it is in `groups` already
         return _mix_examples(examples, replay_buffer, data, run.config, round)
 

@@ -15,11 +15,11 @@ from . import time_limit
 from .budget import HELD_OUT_LOSS, count_rounds_per_checkpoint
 from .evaluation.held_out_loss import compute_held_out_loss
 from .folder.checkpointing import save_checkpoint
-from .run import Session
+from .run import RunContext
 
 
 def train_round(
-    session: Session,
+    context: RunContext,
     round: int,
     phase: Phase,
     groups: Sequence[Group],
@@ -36,7 +36,7 @@ def train_round(
     Raises:
         Interrupted: a process was asked to stop. If each round has a checkpoint, one is saved first.
     """
-    run = session.run
+    run = context.run
     save_every = run.config.training.save_every_steps
     # A checkpoint within a round needs the one from its start, in case the round must be repeated.
     has_checkpoint_each_round = count_rounds_per_checkpoint(run.config, run.algorithm) == 1
@@ -44,23 +44,23 @@ def train_round(
     def after_step(step: int, metrics: Mapping[str, float]) -> None:
         run.display.advance(1, metrics)
         # All processes must agree to stop: one that continued alone would wait for the others forever.
-        should_stop = any_process(run.accelerator, bool(session.stop))
+        should_stop = any_process(run.accelerator, bool(context.stop))
         if (should_stop and has_checkpoint_each_round) or (save_every and step % save_every == 0):
-            save_checkpoint(session, round - 1, step, reports)
+            save_checkpoint(context, round - 1, step, reports)
         if should_stop:
-            session.wait_for_everyone()
-            if not session.stop:  # only another process received the signal
-                session.stop.signum = signal.SIGTERM.value
-            session.stop.check()
+            context.wait_for_everyone()
+            if not context.stop:  # only another process received the signal
+                context.stop.signum = signal.SIGTERM.value
+            context.stop.check()
 
     reward = None
     if run.algorithm.needs_reward_gradients:
-        base_moments = compute_base_moments(reports[0].evaluations[0], session.reward_weights)
+        base_moments = compute_base_moments(reports[0].evaluations[0], context.run.reward_weights)
         reward = partial(compute_differentiable_reward, run.rewards, run.config.combine, base_moments)
         reward = partial(reward, cap=run.algorithm.reward_cap)
-    num_steps = session.learner.compute_round_size(len(examples)).num_steps
-    with session.stage(round, "train", num_steps - first_step), session.stop.deferred():
-        metrics = session.learner.train(
+    num_steps = context.learner.compute_round_size(len(examples)).num_steps
+    with context.stage(round, "train", num_steps - first_step), context.stop.deferred():
+        metrics = context.learner.train(
             examples,
             round=round,
             phase=phase,
@@ -68,8 +68,8 @@ def train_round(
             reward=reward,
             first_step=first_step,
             after_step=after_step,
-            should_end=partial(time_limit.pause_training_if_late, session, round, reports),
+            should_end=partial(time_limit.pause_training_if_late, context, round, reports),
         )
     if run.held_out_data and not run.algorithm.pairs:
-        metrics[HELD_OUT_LOSS] = compute_held_out_loss(session, round)
+        metrics[HELD_OUT_LOSS] = compute_held_out_loss(context, round)
     return metrics

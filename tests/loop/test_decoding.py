@@ -21,7 +21,7 @@ from raftdiff.loop.evaluation.interim import evaluate_base
 from raftdiff.loop.generation import make_round_jobs, run_jobs
 from raftdiff.loop.reward_values import compute_reward_values
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.loop.run import Run, Session
+from raftdiff.loop.run import Run, RunContext
 from raftdiff.reporting.images import view_sample
 from raftdiff.runtime.interrupts import StopRequest
 from raftdiff.storage import prefetch, sample_shards
@@ -89,12 +89,12 @@ def decodings(monkeypatch) -> Decodings:
 
 
 def sample_and_score(run: Run, rewards: Sequence[Reward]) -> tuple[SampleStore, dict[str, torch.Tensor]]:
-    session = Session(run, StopRequest())
-    store = session.store
+    context = RunContext.create(run, StopRequest())
+    store = context.store
     weighted = [WeightedReward(reward=reward) for reward in rewards]
     jobs = make_round_jobs(run.config, run.prompts, 1)
-    samples = run_jobs(session.context, run.policy, jobs, store, 1, rewards=weighted)
-    return store, compute_reward_values(session.context, samples, weighted, store, 1)
+    samples = run_jobs(context, run.policy, jobs, store, 1, rewards=weighted)
+    return store, compute_reward_values(context, samples, weighted, store, 1)
 
 
 @pytest.mark.integration
@@ -140,13 +140,13 @@ def test_run_decodes_each_image_once(tmp_path, decodings, features):
 def test_nearest_examples_need_no_decoding(tmp_path, decodings):
     examples = write_examples(tmp_path / "images", 5, RED)
     run = make_pipeline_run(make_tiny_config(tmp_path, references=examples, **TOY_REFERENCE_REWARDS))
-    session = Session(replace(run, cache=None), StopRequest())
-    evaluate_base(session)
+    context = RunContext.create(replace(run, cache=None), StopRequest())
+    evaluate_base(context)
     assert len(decodings) == NUM_BASELINE_SAMPLES + 4
 
-    samples = session.open_evaluation_store().read_samples(0)
+    samples = context.evaluation_store.read_samples(0)
     expected = zip(samples, run.reference_rewards[0].find_nearest(samples), strict=True)
-    assert MatchStore(session.folder).read_matches(0) == {sample.id: match for sample, match in expected}
+    assert MatchStore(context.folder).read_matches(0) == {sample.id: match for sample, match in expected}
 
 
 def test_rewards_share_one_decoding_in_the_background(tmp_path, decodings):

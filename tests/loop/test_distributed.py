@@ -26,7 +26,7 @@ from raftdiff.core.errors import ConfigError, DataError, ScoringError
 from raftdiff.core.types import Example, Prompt
 from raftdiff.loop.reward_values import compute_reward_values
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.loop.run import Session
+from raftdiff.loop.run import RunContext
 from raftdiff.pipelines.diffusion.memory_savers import offload_components
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.reward_models.function import FunctionReward
@@ -345,12 +345,12 @@ def test_fsdp_llm_run_matches_unsharded(tmp_path, fsdp_environment, algorithm):
 def test_missing_scores_of_other_rank_raise(tmp_path):
     def work() -> None:
         run = make_three_weights_run(make_tiny_config(tmp_path / str(Accelerator().process_index)))
-        session = Session(run, StopRequest())
+        context = RunContext.create(run, StopRequest())
         samples = [
             replace(sample, id=str(sample.seed)) for sample in run.policy.sample(run.prompts, range(len(run.prompts)))
         ]
         with pytest.raises(DataError, match="2 of 4 scores"):
-            compute_reward_values(session.context, samples, run.rewards, session.store, 1)
+            compute_reward_values(context, samples, run.rewards, context.store, 1)
 
     run_distributed(work)
 

@@ -27,7 +27,7 @@ from raftdiff.loop.context import Context
 from raftdiff.loop.folder.checkpointing import load_export_adapter
 from raftdiff.loop.generation import make_evaluation_jobs, run_jobs
 from raftdiff.loop.reward_values import compute_reward_values
-from raftdiff.loop.run import Run, Session
+from raftdiff.loop.run import Run, RunContext
 from raftdiff.loop.time_left import count_final_samples, show_final_time_left, show_time_left
 from raftdiff.runtime.batches import explain_out_of_memory
 from raftdiff.runtime.distributed import detect_lost_peers, shared_temporary_directory
@@ -44,12 +44,12 @@ from .references import set_baselines
 FRESH_SEED_OFFSET = 2**33
 
 
-def complete_last_report(session: Session, reports: list[RoundReport]) -> None:
+def complete_last_report(context: RunContext, reports: list[RoundReport]) -> None:
     """Add the evaluations that are due only at the end of a run to its last report, in place."""
     if not reports[-1].evaluations:  # the round was not known to be the last one when it was published
-        show_time_left(session.run, reports, has_stopped=True)
-        reports[-1] = evaluate_last_round(session, reports)
-    run = session.run
+        show_time_left(context.run, reports, has_stopped=True)
+        reports[-1] = evaluate_last_round(context, reports)
+    run = context.run
     final = collect_evidence(run.config, reports)
     chosen = final["held-out"]
     stored = reports[-1].final.get("held-out")
@@ -62,16 +62,16 @@ def complete_last_report(session: Session, reports: list[RoundReport]) -> None:
         num_samples = count_final_samples(run, {part: num_seeds - (stored.seeds_per_prompt if stored else 0)})
         return time_limit.get_seconds_left_after(run, reports, num_samples) >= 0
 
-    session.release_learner()  # larger images need its memory
-    run.policy.load_adapter(load_export_adapter(session.checkpoints.load(chosen.round)))
-    parts = FinalEvaluation.of_run(run, session.context, session.folder, chosen.round)
+    context.release_learner()  # larger images need its memory
+    run.policy.load_adapter(load_export_adapter(context.checkpoints.load(chosen.round)))
+    parts = FinalEvaluation.of_run(run, context, context.folder, chosen.round)
     for part, pair in parts.take_remaining_looks(final, has_time_for, partial(show_final_time_left, run, reports)):
         last = reports[-1]
         pair = _keep_side_metrics(pair, chosen) if part == "held-out" else pair
-        reports[-1] = replace(last, final={**last.final, part: pair}, costs=(*last.costs, *session.collect_costs()))
-        if session.is_main:
-            session.check_lock()
-            write_final_evaluation(session.paths, reports[-1])
+        reports[-1] = replace(last, final={**last.final, part: pair}, costs=(*last.costs, *context.collect_costs()))
+        if context.is_main:
+            context.check_lock()
+            write_final_evaluation(context.paths, reports[-1])
 
 
 def repeat_final_evaluation(run: Run, round: int, num_candidates: int) -> dict[FinalPart, PairedEvaluation]:

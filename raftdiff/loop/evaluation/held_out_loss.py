@@ -12,22 +12,22 @@ from raftdiff.core.policy import Policy
 from raftdiff.core.types import Sample, TrainingNoise
 from raftdiff.functional.seeds import derive_sample_seed
 from raftdiff.loop.budget import HELD_OUT_LOSS, NUM_NOISE_DRAWS
-from raftdiff.loop.run import Session
+from raftdiff.loop.run import RunContext
 from raftdiff.runtime.distributed import all_reduce_mean
 from raftdiff.storage.sample_shards import read_examples
 
 
 @torch.no_grad()
-def compute_held_out_loss(session: Session, round: int) -> float:
+def compute_held_out_loss(context: RunContext, round: int) -> float:
     """Return the mean per-sample loss of the held-out examples, with the same noise in every round.
 
     All processes must call this, and each computes all examples, as sharded weights require.
     """
-    run = session.run
+    run = context.run
     total = 0.0
-    with session.stage(round, "judge", len(run.held_out_data)), session.learner.use_ema():
+    with context.stage(round, "judge", len(run.held_out_data)), context.learner.use_ema():
         for index, example in enumerate(run.held_out_data):
-            session.stop.check()
+            context.stop.check()
             sample = read_examples([example])[0].sample
             noise = draw_fixed_noise(run.policy, sample, derive_sample_seed(run.config.seed, 0, HELD_OUT_LOSS, index))
             losses = run.batcher.run(len(noise.quantile_B), partial(_compute_losses, run.policy, sample, noise))

@@ -18,7 +18,7 @@ from raftdiff.loop.context import Context
 from raftdiff.loop.folder.checkpointing import restore_learner
 from raftdiff.loop.folder.publishing import display_round, republish_round, save_round_lora
 from raftdiff.loop.generation import make_jobs_without_trigger, run_jobs
-from raftdiff.loop.run import Run, Session
+from raftdiff.loop.run import Run, RunContext
 from raftdiff.runtime.cost_tracker import count_training_passes
 from raftdiff.storage.samples import SampleStore
 from raftdiff.verdict.diversity import signature_distance
@@ -30,45 +30,45 @@ from .held_out_pairs import add_pair_accuracy
 from .references import record_nearest_examples, set_baselines
 
 
-def evaluate_base(session: Session) -> tuple[Evaluation, ...]:
+def evaluate_base(context: RunContext) -> tuple[Evaluation, ...]:
     """Evaluate the base model at each guidance scale."""
-    set_baselines(session.run, session.context, session.folder)
-    with session.run.policy.reference():
-        return _evaluate_round(session, 0)
+    set_baselines(context.run, context, context.folder)
+    with context.run.policy.reference():
+        return _evaluate_round(context, 0)
 
 
-def evaluate_if_due(session: Session, report: RoundReport, earlier: Sequence[RoundReport]) -> RoundReport:
+def evaluate_if_due(context: RunContext, report: RoundReport, earlier: Sequence[RoundReport]) -> RoundReport:
     """Add an evaluation to the report of the round just trained, if one is due or the round's scores suggest harm."""
-    config = session.config
+    config = context.config
     reports = [*earlier, report]
     is_last = report.round == config.rounds or count_training_passes(reports) >= (config.budget or math.inf)
     is_due = report.round % config.evaluation.every == 0
-    if is_due or is_last or early_stopping.have_scores_fallen(session, reports):
-        return _add_evaluations(session, report, earlier[0])
+    if is_due or is_last or early_stopping.have_scores_fallen(context, reports):
+        return _add_evaluations(context, report, earlier[0])
     return report
 
 
-def evaluate_last_round(session: Session, reports: Sequence[RoundReport]) -> RoundReport:
+def evaluate_last_round(context: RunContext, reports: Sequence[RoundReport]) -> RoundReport:
     """Evaluate the last round, which was published without an evaluation, and publish it again."""
     last = reports[-1]
-    restore_learner(session, session.checkpoints.load(last.round))  # the policy may be some steps into the next round
-    report = _add_evaluations(session, last, reports[0])
-    save_round_lora(session, last.round)
-    republish_round(session, report, reports[:-1])
-    display_round(session.run, report, reports[:-1])
+    restore_learner(context, context.checkpoints.load(last.round))  # the policy may be some steps into the next round
+    report = _add_evaluations(context, last, reports[0])
+    save_round_lora(context, last.round)
+    republish_round(context, report, reports[:-1])
+    display_round(context.run, report, reports[:-1])
     return report
 
 
-def _add_evaluations(session: Session, report: RoundReport, base: RoundReport) -> RoundReport:
-    with session.learner.use_ema():
-        evaluations = _evaluate_round(session, report.round, base.evaluations)
-    return replace(report, evaluations=evaluations, costs=(*report.costs, *session.collect_costs()))
+def _add_evaluations(context: RunContext, report: RoundReport, base: RoundReport) -> RoundReport:
+    with context.learner.use_ema():
+        evaluations = _evaluate_round(context, report.round, base.evaluations)
+    return replace(report, evaluations=evaluations, costs=(*report.costs, *context.collect_costs()))
 
 
-def _evaluate_round(session: Session, round: int, base: Sequence[Evaluation] = ()) -> tuple[Evaluation, ...]:
-    with record_nearest_examples(session, round) as context:
-        pair = evaluate_interim(session.run, context, session.folder, round, base)
-    return add_side_metrics(session.run, session.context, session.folder, round, pair.aligned)
+def _evaluate_round(context: RunContext, round: int, base: Sequence[Evaluation] = ()) -> tuple[Evaluation, ...]:
+    with record_nearest_examples(context, round) as recording:
+        pair = evaluate_interim(context.run, recording, context.folder, round, base)
+    return add_side_metrics(context.run, context, context.folder, round, pair.aligned)
 
 
 def evaluate_interim(

@@ -16,7 +16,7 @@ from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.references import open_reference
 from raftdiff.loop.context import Context
 from raftdiff.loop.generation import make_baseline_jobs, run_jobs
-from raftdiff.loop.run import Run, Session
+from raftdiff.loop.run import Run, RunContext
 from raftdiff.reward_models.scoring import filter_valid, make_batcher
 from raftdiff.runtime.distributed import all_gather
 from raftdiff.storage.reference_matches import MatchStore
@@ -74,16 +74,16 @@ def restore_baseline(reward: Reward, run_folder: Path) -> None:
 
 
 @contextmanager
-def record_nearest_examples(session: Session, round: int) -> Iterator[Context]:
+def record_nearest_examples(context: RunContext, round: int) -> Iterator[Context]:
     """Context manager that stores the nearest example of each held-out sample, if a reward has examples.
 
     All processes must enter it, and evaluate the round with the context that it yields.
     """
-    if not session.run.reference_rewards:
-        yield session.context
+    if not context.run.reference_rewards:
+        yield context
         return
-    reward = session.run.reference_rewards[0]
-    batcher = make_batcher(reward, session.config.sampling.batch_size)
+    reward = context.run.reference_rewards[0]
+    batcher = make_batcher(reward, context.config.sampling.batch_size)
     local_matches: dict[str, ReferenceMatch] = {}
 
     def find_nearest(batch: Sequence[Sample]) -> None:
@@ -91,11 +91,11 @@ def record_nearest_examples(session: Session, round: int) -> Iterator[Context]:
         for sample, match in zip(valid, batcher.map(reward.find_nearest, valid), strict=True):
             local_matches[sample.id] = match
 
-    yield replace(session.context, on_read_held_out=find_nearest)
+    yield replace(context, on_read_held_out=find_nearest)
     matches = dict(sorted(all_gather(local_matches).items()))
-    if not session.is_main:
+    if not context.is_main:
         return
-    store = MatchStore(session.folder)
+    store = MatchStore(context.folder)
     if not round:
         for example in reward.references.liked:
             store.write_thumbnail(example.digest, open_reference(example.path))

@@ -9,7 +9,7 @@ import torch
 
 from raftdiff.config.loading import dump_saved_config
 from raftdiff.core.types import RoundReport
-from raftdiff.loop.run import Run, Session
+from raftdiff.loop.run import Run, RunContext
 from raftdiff.reporting.model_card import PATH_PLACEHOLDER
 from raftdiff.runtime.sharding import should_shard
 from raftdiff.storage.checkpoints import Checkpoint
@@ -17,20 +17,20 @@ from raftdiff.verdict.faults import choose_export_round, choose_rollback_round
 from raftdiff.verdict.history import History
 
 
-def save_checkpoint(session: Session, round: int, step: int, reports: Sequence[RoundReport]) -> None:
+def save_checkpoint(context: RunContext, round: int, step: int, reports: Sequence[RoundReport]) -> None:
     """Save a checkpoint after `round` finished rounds and `step` optimizer steps of the next one.
 
     All processes must call this, because sharded state has to be gathered. The main process writes the files.
     """
-    run = session.run
-    costs = session.sum_costs() if step else ()  # those of finished rounds are in their reports
-    if not session.is_main and not should_shard(run.accelerator):
+    run = context.run
+    costs = context.sum_costs() if step else ()  # those of finished rounds are in their reports
+    if not context.is_main and not should_shard(run.accelerator):
         return
-    state = session.learner.state()
-    if not session.is_main:
+    state = context.learner.state()
+    if not context.is_main:
         return
 
-    session.check_lock()
+    context.check_lock()
     meta = {
         "fingerprint": run.policy.fingerprint(),
         "data": run.data_fingerprint,
@@ -38,25 +38,25 @@ def save_checkpoint(session: Session, round: int, step: int, reports: Sequence[R
         "costs": [asdict(cost) for cost in costs],
         "rewards": get_reward_sources(run),
         # For `rewrite_report`, which has neither the model nor the data. The run folder may have moved by then.
-        "load_snippet": run.load_snippet.replace(str(session.paths.lora), PATH_PLACEHOLDER),
+        "load_snippet": run.load_snippet.replace(str(context.paths.lora), PATH_PLACEHOLDER),
         "overlap_warning": run.overlap_warning,
         "checks": [asdict(check) for check in run.checks],
-        "provisional": session.resume_step is not None,
+        "provisional": context.resume_step is not None,
     }
     rounds_to_keep = _list_needed_rounds(run, reports)
-    if session.resume_step is not None:  # `resume` returns to the state before this round, with all that it needs
+    if context.resume_step is not None:  # `resume` returns to the state before this round, with all that it needs
         rounds_to_keep.extend(range(round))
     extra_files = {
-        session.paths.config.name: dump_saved_config(session.config).encode(),
-        session.paths.metrics.name: session.paths.metrics.read_bytes(),
+        context.paths.config.name: dump_saved_config(context.config).encode(),
+        context.paths.metrics.name: context.paths.metrics.read_bytes(),
     }
-    keep_step = session.resume_step or 0
-    session.checkpoints.save(round, step, state, meta, rounds_to_keep, extra_files, keep_step=keep_step)
+    keep_step = context.resume_step or 0
+    context.checkpoints.save(round, step, state, meta, rounds_to_keep, extra_files, keep_step=keep_step)
 
 
-def restore_learner(session: Session, checkpoint: Checkpoint) -> None:
+def restore_learner(context: RunContext, checkpoint: Checkpoint) -> None:
     """Restore the adapter and the rest of the training state."""
-    session.learner.load_state({name: checkpoint.tensors(name) for name in checkpoint.meta["parts"]})
+    context.learner.load_state({name: checkpoint.tensors(name) for name in checkpoint.meta["parts"]})
 
 
 def _list_needed_rounds(run: Run, reports: Sequence[RoundReport]) -> list[int]:

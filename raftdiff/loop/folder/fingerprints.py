@@ -21,7 +21,7 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Sample
 from raftdiff.loop.generation import make_held_out_jobs
-from raftdiff.loop.run import Run, Session
+from raftdiff.loop.run import Run, RunContext
 from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.checks import Check, report_check
 from raftdiff.runtime.distributed import all_gather, broadcast
@@ -156,11 +156,11 @@ def load_fingerprints(folder: Path) -> dict[str, str] | None:
         return None
 
 
-def check_fingerprints(session: Session, fingerprints: Mapping[str, str], *, started: bool) -> None:
+def check_fingerprints(context: RunContext, fingerprints: Mapping[str, str], *, started: bool) -> None:
     """Compare the inputs of each process with those that the run started with. All processes must call this.
 
     Args:
-        session: the run in progress.
+        context: that of the run.
         fingerprints: the result of `compute_fingerprints` in this process.
         started: whether the run folder has a run. If not, the inputs of the main process are the reference.
 
@@ -168,9 +168,9 @@ def check_fingerprints(session: Session, fingerprints: Mapping[str, str], *, sta
         ResumeError: an input differs.
     """
     reference: Mapping[str, str] = {}
-    if session.is_main:
-        reference = _recorded_fingerprints(session) if started else fingerprints
-    reference = broadcast(session.run.accelerator, reference)
+    if context.is_main:
+        reference = _recorded_fingerprints(context) if started else fingerprints
+    reference = broadcast(context.accelerator, reference)
     changed = _changed_names(reference, fingerprints)
     changed = sorted(all_gather(dict.fromkeys(changed)))
     if not changed:
@@ -179,7 +179,7 @@ def check_fingerprints(session: Session, fingerprints: Mapping[str, str], *, sta
     if not started:
         raise ResumeError(f"the processes of this run differ in {names}: give all machines the same files")
     raise ChangedRunError(
-        f"{session.folder} cannot be resumed, because the content of {names} has changed since it started: restore it"
+        f"{context.folder} cannot be resumed, because the content of {names} has changed since it started: restore it"
     )
 
 
@@ -245,46 +245,46 @@ def check_same_examples(run: Run) -> None:
         )
 
 
-def _recorded_fingerprints(session: Session) -> dict[str, str]:
+def _recorded_fingerprints(context: RunContext) -> dict[str, str]:
     """Return the recorded fingerprints. If they are lost, the stored samples still show the prompts."""
-    recorded = load_fingerprints(session.folder)
+    recorded = load_fingerprints(context.folder)
     if recorded is not None:
         return recorded
-    session.run.display.log(
-        f"{session.paths.fingerprints} is missing or corrupt, so changes to prompts and models may go unnoticed"
+    context.display.log(
+        f"{context.paths.fingerprints} is missing or corrupt, so changes to prompts and models may go unnoticed"
     )
     try:
-        reports = read_metrics(session.paths.metrics)
+        reports = read_metrics(context.paths.metrics)
     except DataError:  # it is restored from the checkpoint later
         return {}
     if not reports:
         return {}
-    samples = session.open_evaluation_store().list_samples(0)
+    samples = context.evaluation_store.list_samples(0)
     if len(samples) != count_samples(reports[0].evaluations[0]):  # some are lost
         return {}
     stored_ids = {sample.prompt.id for sample in samples}
-    if stored_ids == {job.prompt.id for job in make_held_out_jobs(session.config, session.run.held_out)}:
+    if stored_ids == {job.prompt.id for job in make_held_out_jobs(context.config, context.run.held_out)}:
         return {}
     return {EVALUATION_PROMPTS: _hash(sorted(stored_ids))}
 
 
-def check_rewards_unchanged(session: Session) -> None:
+def check_rewards_unchanged(context: RunContext) -> None:
     """Score some stored samples of the base model again, and compare. All processes must call this.
 
     Raises:
         ResumeError: a reward gives other scores than it did, beyond rounding and its own randomness, and
             `strict_checks` is on.
     """
-    if not session.config.evaluation.verify_rewards:
+    if not context.config.evaluation.verify_rewards:
         return
     checks: dict[str, Check] = {}
-    if session.is_main:
-        store = session.open_evaluation_store()
+    if context.is_main:
+        store = context.evaluation_store
         stored_scores = store.read_scores(0)
         samples = store.list_samples(0) if stored_scores else []
-        for weighted in (*session.run.rewards, *session.run.held_out_rewards):
+        for weighted in (*context.run.rewards, *context.run.held_out_rewards):
             reward = weighted.reward
-            check = _compare_scores(reward, samples, stored_scores.get(reward.name, {}), session.config)
+            check = _compare_scores(reward, samples, stored_scores.get(reward.name, {}), context.config)
             if check is not None:
                 checks[reward.name] = check
     for check in all_gather(checks).values():

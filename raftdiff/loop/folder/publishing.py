@@ -17,7 +17,7 @@ from raftdiff.core.types import Evaluation, Example, Group, Moments, Phase, Roun
 from raftdiff.functional.objectives import compute_evaluation_scores
 from raftdiff.functional.selection import find_tied_prompts
 from raftdiff.loop.budget import count_rounds_per_checkpoint, ends_block, get_stop_reason
-from raftdiff.loop.run import Run, Session
+from raftdiff.loop.run import Run, RunContext
 from raftdiff.loop.time_left import show_time_left
 from raftdiff.reporting.model_card import (
     build_modelspec,
@@ -48,7 +48,7 @@ MAX_TRUNCATED_FRACTION = 0.5  # of the held-out texts; above it, a warning is lo
 
 
 def summarize_round(
-    session: Session,
+    context: RunContext,
     round: int,
     phase: Phase,
     groups: Sequence[Group],
@@ -61,7 +61,7 @@ def summarize_round(
 
     The costs since the last report are collected and reset. `base` sets the scale of the combined reward.
     """
-    run = session.run
+    run = context.run
     if run.algorithm.trains_on == "samples and data":
         groups = _exclude_user_data(groups, run.data)  # the round did not generate it
     all_samples: list[ScoredSample] = []
@@ -78,9 +78,9 @@ def summarize_round(
         failed=len(all_samples) - len(scored_samples) - num_invalid,
         skipped=num_invalid,
         selected=len(examples),
-        rewards=_compute_reward_means(session, scored_samples, base) if scored_samples else {},
+        rewards=_compute_reward_means(context, scored_samples, base) if scored_samples else {},
         training=training,
-        costs=session.collect_costs(),
+        costs=context.collect_costs(),
         phase=phase,
         moments=moments,
         tied_prompts=find_tied_prompts(groups, examples) if can_skip_prompts and not phase.improve else (),
@@ -97,13 +97,13 @@ def _exclude_user_data(groups: Sequence[Group], data: Sequence[Example]) -> list
 
 
 def _compute_reward_means(
-    session: Session, scored_samples: Sequence[ScoredSample], base: Evaluation
+    context: RunContext, scored_samples: Sequence[ScoredSample], base: Evaluation
 ) -> dict[str, float]:
     means = {}
     for name in dict.fromkeys(name for scored in scored_samples for name in scored.scores):
         values = [scored.scores[name] for scored in scored_samples if name in scored.scores]
         means[name] = float(np.mean(values))
-    reward_N = _combine_as_in_evaluations(session, scored_samples, base)
+    reward_N = _combine_as_in_evaluations(context, scored_samples, base)
     by_prompt = group_indices(scored.sample.prompt.id for scored in scored_samples)
     means["reward"] = float(reward_N.mean())
     means["best_of_group"] = float(np.mean([float(reward_N[indices].max()) for indices in by_prompt]))
@@ -113,63 +113,63 @@ def _compute_reward_means(
     return means
 
 
-def _combine_as_in_evaluations(session: Session, samples: Sequence[ScoredSample], base: Evaluation) -> torch.Tensor:
+def _combine_as_in_evaluations(context: RunContext, samples: Sequence[ScoredSample], base: Evaluation) -> torch.Tensor:
     """Return combined rewards [N] on the scale of all rounds. Those that selection ranks by can have a mean of 0."""
-    weights = session.reward_weights
+    weights = context.run.reward_weights
     values = {name: torch.tensor([scored.scores.get(name, math.nan) for scored in samples]) for name in weights}
     inapplicable = {name: value_N.isnan() for name, value_N in values.items()}
-    scores = compute_evaluation_scores(values, weights, session.config.combine, base=base, inapplicable=inapplicable)
+    scores = compute_evaluation_scores(values, weights, context.config.combine, base=base, inapplicable=inapplicable)
     return scores["reward"]
 
 
 # -- after each round -------------------------------------------------------------------------------------------------
 
 
-def publish_base(session: Session, evaluations: tuple[Evaluation, ...]) -> RoundReport:
+def publish_base(context: RunContext, evaluations: tuple[Evaluation, ...]) -> RoundReport:
     """Record the base model's evaluations as round 0, and return its report. All processes must call this."""
     report = summarize_round(
-        session, 0, Phase(sampled_round=0), groups=[], moments={}, examples=[], training={}, base=evaluations[0]
+        context, 0, Phase(sampled_round=0), groups=[], moments={}, examples=[], training={}, base=evaluations[0]
     )
     report = replace(report, evaluations=evaluations)
-    if session.is_main:
-        append_metrics(session.paths.metrics, report)
-        _log_to_tracker(session.run.tracker, report, session.open_evaluation_store())
-    if session.config.evaluation.early_stopping:  # the run may go back to the base model
-        with session.stop.deferred():
-            save_checkpoint(session, 0, 0, [report])
-    display_round(session.run, report)
+    if context.is_main:
+        append_metrics(context.paths.metrics, report)
+        _log_to_tracker(context.run.tracker, report, context.evaluation_store)
+    if context.config.evaluation.early_stopping:  # the run may go back to the base model
+        with context.stop.deferred():
+            save_checkpoint(context, 0, 0, [report])
+    display_round(context.run, report)
     return report
 
 
-def publish_round(session: Session, report: RoundReport, earlier: Sequence[RoundReport]) -> None:
+def publish_round(context: RunContext, report: RoundReport, earlier: Sequence[RoundReport]) -> None:
     """Write the LoRA and the metrics of a round, then the checkpoint that commits it. All processes must call this.
 
     A small round has a LoRA and a checkpoint only if it ends a block (`count_block_rounds`) or the run.
-    report.html is updated too, within the time that `Session.report_budget` allows. `finish_run` always writes it.
+    report.html is updated too, within the time that `RunContext.report_budget` allows. `finish_run` always writes it.
     """
-    run = session.run
+    run = context.run
     reports = [*earlier, report]
     is_last = get_stop_reason(run.config, reports, count_training_passes(reports)) is not None
     is_block_end = is_last or ends_block(run.config, run.algorithm, report.round, bool(report.evaluations))
     rounds_per_checkpoint = count_rounds_per_checkpoint(run.config, run.algorithm)
-    with session.stop.deferred():
-        if session.is_main:
-            session.check_lock()
+    with context.stop.deferred():
+        if context.is_main:
+            context.check_lock()
             if is_block_end:
-                save_round_lora(session, report.round)
-            append_metrics(session.paths.metrics, report)
+                save_round_lora(context, report.round)
+            append_metrics(context.paths.metrics, report)
         if is_block_end or rounds_per_checkpoint == 1:
-            save_checkpoint(session, report.round, 0, reports)
+            save_checkpoint(context, report.round, 0, reports)
 
-    if session.is_main:
-        discard_old_samples(session, reports, first_round=find_first_needed_round(session, earlier))
-        if session.report_budget.is_available:
-            with session.report_budget.spend(), _log_write_errors("the report", run.display.log):
+    if context.is_main:
+        discard_old_samples(context, reports, first_round=find_first_needed_round(context, earlier))
+        if context.report_budget.is_available:
+            with context.report_budget.spend(), _log_write_errors("the report", run.display.log):
                 result = _build_result(run, reports)
-                write_run_report(result, session.store, session.open_evaluation_store(), warn=run.display.log)
-        _log_to_tracker(run.tracker, report, session.open_evaluation_store())
-        session.remote_copy.update()
-    session.wait_for_everyone()
+                write_run_report(result, context.store, context.evaluation_store, warn=run.display.log)
+        _log_to_tracker(run.tracker, report, context.evaluation_store)
+        context.remote_copy.update()
+    context.wait_for_everyone()
 
     show_time_left(run, reports, has_stopped=is_last)
     display_round(run, report, earlier)
@@ -179,28 +179,28 @@ def publish_round(session: Session, report: RoundReport, earlier: Sequence[Round
             run.display.log(f"round {report.round} is {fault.kind}: {fault.reason}")
 
 
-def save_round_lora(session: Session, round: int) -> None:
+def save_round_lora(context: RunContext, round: int) -> None:
     """Write the policy's LoRA as that of a round, in the main process. Whole models are kept only in checkpoints."""
-    run = session.run
-    if not session.is_main or run.config.adapter.method == "full":
+    run = context.run
+    if not context.is_main or run.config.adapter.method == "full":
         return
     meta = {"round": round, "fingerprint": run.policy.fingerprint()}
-    with publish_folder(session.paths.round_lora(round), meta=meta) as staging, session.learner.use_ema():
+    with publish_folder(context.paths.round_lora(round), meta=meta) as staging, context.learner.use_ema():
         run.policy.save(staging, build_provenance(run.config, run.data, run.initial_tags))
         for file in staging.rglob("*.safetensors"):
             sort_header(file)
 
 
-def republish_round(session: Session, report: RoundReport, earlier: Sequence[RoundReport]) -> None:
+def republish_round(context: RunContext, report: RoundReport, earlier: Sequence[RoundReport]) -> None:
     """Replace the metrics and the checkpoint of the last round. All processes must call this."""
-    session.wait_for_everyone()  # the others may still be reading the checkpoint
-    if session.is_main:
-        session.check_lock()
-        lines = session.paths.metrics.read_bytes().splitlines(keepends=True)
-        write_file(session.paths.metrics, b"".join(lines[:-1]))
-        append_metrics(session.paths.metrics, report)
-    save_checkpoint(session, report.round, 0, [*earlier, report])
-    session.wait_for_everyone()  # the others read the checkpoint next
+    context.wait_for_everyone()  # the others may still be reading the checkpoint
+    if context.is_main:
+        context.check_lock()
+        lines = context.paths.metrics.read_bytes().splitlines(keepends=True)
+        write_file(context.paths.metrics, b"".join(lines[:-1]))
+        append_metrics(context.paths.metrics, report)
+    save_checkpoint(context, report.round, 0, [*earlier, report])
+    context.wait_for_everyone()  # the others read the checkpoint next
 
 
 def display_round(run: Run, report: RoundReport, earlier: Sequence[RoundReport] = ()) -> None:
@@ -235,34 +235,34 @@ def _log_to_tracker(tracker: Tracker, report: RoundReport, evaluation_store: Sam
 
 
 @contextmanager
-def export_if_sampling_fails(session: Session, reports: Sequence[RoundReport]) -> Iterator[None]:
+def export_if_sampling_fails(context: RunContext, reports: Sequence[RoundReport]) -> Iterator[None]:
     """Context manager that exports the best round so far if the model generates NaN, as a resume would fail too."""
     try:
         yield
     except SamplingError as error:
         if not any(report.evaluations for report in reports[1:]):
             raise
-        result = finish_run(session, reports, failed_stage="sample")
+        result = finish_run(context, reports, failed_stage="sample")
         raise SamplingError(f"{error}. Round {result.exported.round} is exported to {result.lora_path}") from error
 
 
 @contextmanager
-def export_if_evaluation_fails(session: Session, reports: Sequence[RoundReport]) -> Iterator[None]:
+def export_if_evaluation_fails(context: RunContext, reports: Sequence[RoundReport]) -> Iterator[None]:
     """Context manager that exports the best round if the last evaluation does not fit, or a reward fails in it."""
     try:
         yield
     except (ConfigError, EndpointError, ScoringError) as error:
-        is_alone = session.run.accelerator.num_processes == 1
+        is_alone = context.accelerator.num_processes == 1
         is_shared = isinstance(error, ScoringError) and error.in_all_processes  # or others may still be evaluating
         if not (is_alone or is_shared) or not any(report.evaluations for report in reports[1:]):
             raise
-        result = finish_run(session, reports, failed_stage="evaluate")
+        result = finish_run(context, reports, failed_stage="evaluate")
         raise type(error)(
             f"{error}. Round {result.exported.round} is exported to {result.lora_path}, without the last evaluation"
         ) from error
 
 
-def finish_run(session: Session, reports: Sequence[RoundReport], *, failed_stage: str | None = None) -> Result:
+def finish_run(context: RunContext, reports: Sequence[RoundReport], *, failed_stage: str | None = None) -> Result:
     """Load the best round's adapter into the policy, export it, and write the report. All processes must call this.
 
     The manifest of the adapter records `failed_stage`, the stage whose error ends the run.
@@ -270,29 +270,29 @@ def finish_run(session: Session, reports: Sequence[RoundReport], *, failed_stage
     Returns:
         The result. In the main process, its `notes` list any problems with the export, model card and report.
     """
-    run = session.run
+    run = context.run
     run.display.stage(reports[-1].round, "export", 3)
     result = _build_result(run, reports)
     if result.exported.round:  # otherwise no round was evaluated, and the policy keeps its adapter
-        checkpoint = session.checkpoints.load(result.exported.round)
+        checkpoint = context.checkpoints.load(result.exported.round)
         run.policy.load_adapter(load_export_adapter(checkpoint))
     run.policy.gather()
 
     notes: list[str] = []
-    if session.is_main:
-        session.check_lock()
+    if context.is_main:
+        context.check_lock()
         # The folder `lora` comes second, because it marks the run as finished.
-        result = replace(result, comfyui_path=_export_for_comfyui(session, result.exported.round, notes.append))
+        result = replace(result, comfyui_path=_export_for_comfyui(context, result.exported.round, notes.append))
         run.display.advance()
-        notes += _export_adapter(run, result, session.open_evaluation_store(), failed_stage)
+        notes += _export_adapter(run, result, context.evaluation_store, failed_stage)
         run.display.advance()
         with _log_write_errors("the report", notes.append):
-            write_run_report(result, session.store, session.open_evaluation_store(), warn=run.display.log)
+            write_run_report(result, context.store, context.evaluation_store, warn=run.display.log)
         run.display.advance()
         for note in notes:
             run.display.log(note)
-    session.wait_for_everyone()
-    return replace(result, comfyui_path=find_comfyui_lora(session.folder), notes=tuple(notes))
+    context.wait_for_everyone()
+    return replace(result, comfyui_path=find_comfyui_lora(context.folder), notes=tuple(notes))
 
 
 def _build_result(run: Run, reports: Sequence[RoundReport]) -> Result:
@@ -309,17 +309,17 @@ def _log_write_errors(description: str, log: Callable[[str], None]) -> Iterator[
         log(f"{description} could not be written: {type(error).__name__}: {truncate(str(error))}")
 
 
-def _export_for_comfyui(session: Session, round: int, warn: Callable[[str], None]) -> Path | None:
+def _export_for_comfyui(context: RunContext, round: int, warn: Callable[[str], None]) -> Path | None:
     """Write the policy's LoRA as the run's file for ComfyUI, and return that, or None if there is none."""
-    run = session.run
+    run = context.run
     if not run.policy.has_comfyui_format:
         return None
-    target = session.paths.comfyui_lora
-    previous = find_comfyui_lora(session.folder)
+    target = context.paths.comfyui_lora
+    previous = find_comfyui_lora(context.folder)
     written = None
     with _log_write_errors("the file for ComfyUI", warn):
         metadata = build_provenance(run.config, run.data, run.initial_tags)
-        samples = session.open_evaluation_store().list_samples(round)
+        samples = context.evaluation_store.list_samples(round)
         metadata |= build_modelspec(run.config, samples)
         with publish_safetensors(target) as staged:
             skipped_layers = run.policy.save_for_comfyui(staged, metadata)

@@ -20,7 +20,7 @@ from raftdiff.loop.context import Display
 from raftdiff.loop.early_stopping import compute_next_phase, decide
 from raftdiff.loop.evaluation.references import set_baselines
 from raftdiff.loop.generation import list_stored_jobs, make_round_jobs
-from raftdiff.loop.run import Run, Session
+from raftdiff.loop.run import Run, RunContext
 from raftdiff.loop.sampling import choose_prompts
 from raftdiff.loop.trial import probe_servers, run_trial_step
 from raftdiff.runtime.checks import read_checks
@@ -77,7 +77,7 @@ def discard_run(folder: Path) -> None:
             remove(path)
 
 
-def start_or_resume(session: Session, *, resume: bool) -> int:
+def start_or_resume(context: RunContext, *, resume: bool) -> int:
     """Take a trial step, prepare the run folder, and load the newest checkpoint. All processes must call this.
 
     Returns:
@@ -88,62 +88,62 @@ def start_or_resume(session: Session, *, resume: bool) -> int:
             models and rewards can resume.
         RaftdiffError: the trial step failed, see `run_trial_step`.
     """
-    run = session.run
-    folder = session.folder
-    _check_folder(session, resume=resume)
-    started = session.paths.has_run
+    run = context.run
+    folder = context.folder
+    _check_folder(context, resume=resume)
+    started = context.paths.has_run
     if resume and not started:
         raise ResumeError(f"{folder} contains no run to resume: config.yaml is missing")
-    checkpoint = _find_checkpoint_to_resume(session) if started else None
-    fingerprints = _check_inputs(session, checkpoint, started=started)
+    checkpoint = _find_checkpoint_to_resume(context) if started else None
+    fingerprints = _check_inputs(context, checkpoint, started=started)
     if checkpoint is None or checkpoint.round < run.config.rounds:
         probe_servers(run)
         run_trial_step(run)  # before config.yaml exists, so that a corrected run can start in the same folder
-    provisional = session.checkpoints.load_provisional()
-    costs = [] if checkpoint is None else _read_unreported_costs(session, checkpoint, provisional)
-    session.wait_for_everyone()  # no process writes before all have read
+    provisional = context.checkpoints.load_provisional()
+    costs = [] if checkpoint is None else _read_unreported_costs(context, checkpoint, provisional)
+    context.wait_for_everyone()  # no process writes before all have read
 
-    if session.is_main:
+    if context.is_main:
         with wrap_os_errors(folder):
-            _reset_folder(session, checkpoint, provisional)
+            _reset_folder(context, checkpoint, provisional)
             _save_inputs(run, fingerprints, started=started)
-    session.wait_for_everyone()
+    context.wait_for_everyone()
 
     if checkpoint is None:
         return 0
-    _restore_session(session, checkpoint, costs)
+    _restore_checkpoint(context, checkpoint, costs)
     return checkpoint.step
 
 
-def _check_folder(session: Session, *, resume: bool) -> None:
+def _check_folder(context: RunContext, *, resume: bool) -> None:
     """Check that the run may write to its folder and its remote copy, and repair what a crash has left half renamed."""
-    folder = session.folder
-    paths = session.paths
-    check_shared_folder(session.run.accelerator, folder.parent)  # a `Run` need not come from `build`
+    folder = context.folder
+    paths = context.paths
+    check_shared_folder(context.accelerator, folder.parent)  # a `Run` need not come from `build`
     check_writable(files=paths.files, folders=paths.folders)
     if not resume:
-        session.remote_copy.check_new(_format_remote_resume(session.run))
+        context.remote_copy.check_new(_format_remote_resume(context.run))
         check_unused(folder)
     else:
-        session.remote_copy.check_not_ahead(_format_remote_resume(session.run))
-        if session.is_main:
+        context.remote_copy.check_not_ahead(_format_remote_resume(context.run))
+        if context.is_main:
             with wrap_os_errors(folder):
                 restore_replaced_folders(folder)
-    session.wait_for_everyone()  # all processes must find the same checkpoints
+    context.wait_for_everyone()  # all processes must find the same checkpoints
 
 
-def _check_inputs(session: Session, checkpoint: Checkpoint | None, *, started: bool) -> dict[str, str]:
+def _check_inputs(context: RunContext, checkpoint: Checkpoint | None, *, started: bool) -> dict[str, str]:
     """Check that the model, data and rewards are those that the run started with, and return their fingerprints."""
-    run = session.run
+    run = context.run
     if checkpoint is not None:
         _check_checkpoint_inputs(run, checkpoint)
     fingerprints = compute_fingerprints(run)
-    check_fingerprints(session, fingerprints, started=started)
+    check_fingerprints(context, fingerprints, started=started)
     # Even a new run of `compare` has the base model's samples and scores, from an earlier one.
-    has_baseline = started or bool(open_baseline_store(session.folder).rounds())
+    has_baseline = started or bool(open_baseline_store(context.folder).rounds())
     if broadcast(run.accelerator, has_baseline):
-        set_baselines(run, session.context, session.folder)
-    check_rewards_unchanged(session)
+        set_baselines(run, context, context.folder)
+    check_rewards_unchanged(context)
     return fingerprints
 
 
@@ -169,14 +169,14 @@ def _save_inputs(run: Run, fingerprints: dict[str, str], *, started: bool) -> No
     write_file(paths.config, dump_saved_config(run.config).encode())
 
 
-def _restore_session(session: Session, checkpoint: Checkpoint, costs: list[StageCost]) -> None:
+def _restore_checkpoint(context: RunContext, checkpoint: Checkpoint, costs: list[StageCost]) -> None:
     """Load the trainer and the checks of a checkpoint, and add the costs that no report has yet."""
-    run = session.run
-    restore_learner(session, checkpoint)
+    run = context.run
+    restore_learner(context, checkpoint)
     run.checks.extend(read_checks(checkpoint.meta))
     for cost in costs:
         # The work is a sum over all processes. Each still needs every stage, because they are summed one by one.
-        session.cost_tracker.add(cost if session.is_main else StageCost(stage=cost.stage, seconds=cost.seconds))
+        context.cost_tracker.add(cost if context.is_main else StageCost(stage=cost.stage, seconds=cost.seconds))
     position = f"round {checkpoint.round}"
     if checkpoint.step:
         position += f" and {checkpoint.step} steps"
@@ -184,23 +184,23 @@ def _restore_session(session: Session, checkpoint: Checkpoint, costs: list[Stage
 
 
 @contextmanager
-def back_up_run(session: Session) -> Iterator[None]:
+def back_up_run(context: RunContext) -> Iterator[None]:
     """Context manager that uploads the run folder to `remote_uri` before and after its block, even if that fails.
 
     Raises:
         OutageError: the block has finished, but the object store stayed unreachable.
     """
-    session.remote_copy.update()  # warns of a URI that is not writable before the first round
+    context.remote_copy.update()  # warns of a URI that is not writable before the first round
     try:
         yield
     except BaseException:
-        with session.stop.deferred():
-            session.remote_copy.update()  # an interrupted run has no time for retries
+        with context.stop.deferred():
+            context.remote_copy.update()  # an interrupted run has no time for retries
         raise
     try:
-        session.remote_copy.update(required=True)  # no later update makes up for this one
+        context.remote_copy.update(required=True)  # no later update makes up for this one
     except OutageError as error:
-        raise OutageError(f"the LoRA is in {session.paths.lora}, but its copy is incomplete: {error}") from error
+        raise OutageError(f"the LoRA is in {context.paths.lora}, but its copy is incomplete: {error}") from error
 
 
 @contextmanager
@@ -245,26 +245,26 @@ def _format_remote_resume(run: Run) -> str:
 # -- choosing the checkpoint ------------------------------------------------------------------------------------------
 
 
-def _find_checkpoint_to_resume(session: Session) -> Checkpoint | None:
+def _find_checkpoint_to_resume(context: RunContext) -> Checkpoint | None:
     """Find the newest checkpoint that the run can resume from. None means to start from the base model."""
-    run = session.run
-    checkpoint, skip_messages = session.checkpoints.load_latest(skip_provisional=True)
+    run = context.run
+    checkpoint, skip_messages = context.checkpoints.load_latest(skip_provisional=True)
     _check_settings(run, checkpoint)
     for message in skip_messages:
         run.display.log(message)
 
     if checkpoint is not None and checkpoint.step:
-        reason = _get_reason_to_repeat_round(session, checkpoint)
+        reason = _get_reason_to_repeat_round(context, checkpoint)
         if reason:
             run.display.log(f"round {checkpoint.round + 1} starts again: {reason}")
-            checkpoint = session.checkpoints.load(checkpoint.round) if checkpoint.round else None
+            checkpoint = context.checkpoints.load(checkpoint.round) if checkpoint.round else None
             skip_messages = []
 
     # The metrics of round 1 are written just before its checkpoint, so two lines do not imply that one existed.
-    num_reports = _read_bytes_or_empty(session.paths.metrics).count(b"\n")
-    is_past_first_round = num_reports > 2 or any(round > 1 for round in session.store.rounds())
+    num_reports = _read_bytes_or_empty(context.paths.metrics).count(b"\n")
+    is_past_first_round = num_reports > 2 or any(round > 1 for round in context.store.rounds())
     if checkpoint is None and (skip_messages or is_past_first_round):
-        raise ResumeError(f"{session.folder}: no checkpoint can be read; start a new run with another --name")
+        raise ResumeError(f"{context.folder}: no checkpoint can be read; start a new run with another --name")
     return checkpoint
 
 
@@ -301,35 +301,37 @@ def _diff_settings(run: Run, original_path: Path) -> dict[str, tuple[object, obj
     return {key: change for key, change in diff_configs(original, config).items() if key in changed}
 
 
-def _get_reason_to_repeat_round(session: Session, checkpoint: Checkpoint) -> str | None:
+def _get_reason_to_repeat_round(context: RunContext, checkpoint: Checkpoint) -> str | None:
     """Return why a round that was interrupted during training must start again, or None if it can resume.
 
     It must if it needs samples from the model before the round, which is no longer available.
     """
-    run = session.run
+    run = context.run
     if "sampling.samples_per_prompt" in _diff_settings(run, RunPaths(checkpoint.folder).config):
         return "sampling.samples_per_prompt has changed"
-    reports = parse_metrics(checkpoint.file(session.paths.metrics.name), session.paths.metrics)
+    reports = parse_metrics(checkpoint.file(context.paths.metrics.name), context.paths.metrics)
     phase = compute_next_phase(run, reports, decide(run.config, reports))
     if phase.improve:  # the samples are from an earlier round, so repeating this one would not bring them back
         return None
 
     round = phase.sampled_round
     tied_ids = [report.tied_prompts for report in reports[1:]]
-    prompts = choose_prompts(session, round, tied_ids) if run.algorithm.samples else []
+    prompts = choose_prompts(context, round, tied_ids) if run.algorithm.samples else []
     jobs = make_round_jobs(run.config, prompts, round)
-    if len(list_stored_jobs(jobs, session.store, round, run.accelerator)) < len(jobs):
+    if len(list_stored_jobs(jobs, context.store, round, run.accelerator)) < len(jobs):
         return "some of its samples are corrupt or missing"
     return None
 
 
-def _read_unreported_costs(session: Session, checkpoint: Checkpoint, provisional: Checkpoint | None) -> list[StageCost]:
+def _read_unreported_costs(
+    context: RunContext, checkpoint: Checkpoint, provisional: Checkpoint | None
+) -> list[StageCost]:
     """Return the costs of the work on the next round that is not repeated after resuming from `checkpoint`."""
     if checkpoint.step:
         return [StageCost(**values) for values in checkpoint.meta.get("costs", ())]
     if provisional is None or provisional.round != checkpoint.round + 1:
         return []
-    reports = parse_metrics(provisional.file(session.paths.metrics.name), session.paths.metrics)
+    reports = parse_metrics(provisional.file(context.paths.metrics.name), context.paths.metrics)
     return [cost for cost in reports[-1].costs if cost.stage in ("sample", "score")]
 
 
@@ -363,17 +365,17 @@ def _is_same_path(saved_source: str | None, source: str | None) -> bool:
 # -- resetting the run folder to the checkpoint -----------------------------------------------------------------------
 
 
-def _reset_folder(session: Session, checkpoint: Checkpoint | None, provisional: Checkpoint | None) -> None:
+def _reset_folder(context: RunContext, checkpoint: Checkpoint | None, provisional: Checkpoint | None) -> None:
     """Discard the samples that are no longer kept, and the work after the checkpoint that must be repeated."""
-    metrics_path = session.paths.metrics
-    clean_staging(session.folder)
+    metrics_path = context.paths.metrics
+    clean_staging(context.folder)
     if checkpoint:  # before anything is written: `keep_samples` may have changed because the disk is full
-        discard_old_samples(session, parse_metrics(checkpoint.file(metrics_path.name), metrics_path))
-    discard_final_evaluations(session.paths, after_round=checkpoint.round if checkpoint else 0)
-    _discard_later_samples(session.run, session.store, checkpoint)
+        discard_old_samples(context, parse_metrics(checkpoint.file(metrics_path.name), metrics_path))
+    discard_final_evaluations(context.paths, after_round=checkpoint.round if checkpoint else 0)
+    _discard_later_samples(context.run, context.store, checkpoint)
     if provisional is not None:
         remove(provisional.folder)
-    _restore_metrics(metrics_path, checkpoint, session.run.display)
+    _restore_metrics(metrics_path, checkpoint, context.display)
 
 
 def _read_bytes_or_empty(path: Path) -> bytes:

@@ -24,7 +24,7 @@ from raftdiff.core.errors import ConfigError, DataError, ScoringError
 from raftdiff.core.types import NON_FINITE_PIXELS, Prompt, Sample
 from raftdiff.loop import time_limit
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.loop.run import Run, open_session
+from raftdiff.loop.run import Run, open_run
 from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.storage.metrics import needs_resume, parse_metrics, read_metrics
@@ -324,8 +324,8 @@ def test_trainer_is_freed_before_offloaded_models_return(tmp_path):
         yield
         assert trainer() is None
 
-    with open_session(replace(make_run(configure(tmp_path)), offloading=offloading())) as session:
-        trainer = weakref.ref(session.learner.trainer)
+    with open_run(replace(make_run(configure(tmp_path)), offloading=offloading())) as context:
+        trainer = weakref.ref(context.learner.trainer)
 
 
 def test_open_result_at_the_full_size_takes_more_seeds(tmp_path):

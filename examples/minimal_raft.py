@@ -1,4 +1,4 @@
-"""The loop of `raftdiff.align` without its run folder. It ends with the same weights.
+"""The loop of `raftdiff.align` without its run folder. It calls the same functions, and ends with the same weights.
 
 python examples/minimal_raft.py my-lora          # the toy image model, in about a minute
 python examples/minimal_raft.py my-lora text     # the toy language model
@@ -26,15 +26,17 @@ def train(config: raftdiff.RunConfig, output: Path) -> raftdiff.PolicyEvaluation
     """Train a LoRA, export it, and compare it with the base model."""
     run = raftdiff.build(config, allow_code=True)  # loads the model and the rewards, and fills in the recipe
     policy, algorithm, config = run.policy, run.algorithm, run.config
+    noise_level = algorithm.noise_level  # None, unless it trains on trajectories
     with run.offloading:
         base_samples = raftdiff.sample_held_out(policy, run.held_out, config)
         policy.verify(base_samples[0])
         learner = raftdiff.Learner(policy, algorithm, config, base_samples)
+        history = raftdiff.RewardHistory()  # the scale of each reward, and the prompts that have tied
         for round in range(1, config.rounds + 1):
             with learner.use_ema():
-                samples = raftdiff.sample_candidates(policy, run.prompts, config, round, algorithm.noise_level)
-            groups = raftdiff.score_groups(samples, run.rewards, config)
-            metrics = learner.update(groups)  # select, step, rescale, average
+                samples = raftdiff.sample_candidates(policy, run.prompts, config, round, noise_level, history=history)
+            groups = raftdiff.score_groups(samples, run.rewards, config, history=history)
+            metrics = learner.update(groups, history=history)  # select, step, rescale, average
             print(f"round {round}:", ", ".join(f"{name} {value:.3g}" for name, value in metrics.items()))
         with learner.use_ema():
             policy.export(output)

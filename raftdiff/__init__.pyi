@@ -25,6 +25,7 @@ from .core.reward import PromptRequirement as PromptRequirement
 from .core.reward import Reward as Reward
 from .core.reward import SampleReward as SampleReward
 from .core.reward import WeightedReward as WeightedReward
+from .core.reward_history import RewardHistory as RewardHistory
 from .core.types import Batch as Batch
 from .core.types import Completion as Completion
 from .core.types import Evaluation as Evaluation
@@ -49,11 +50,11 @@ from .functional.selection import rank_group as rank_group
 from .functional.selection import select_best_per_group as select_best_per_group
 from .loop.evaluation.evaluate import PolicyEvaluation as PolicyEvaluation
 from .loop.evaluation.evaluate import evaluate as evaluate
-from .loop.in_memory import sample_candidates as sample_candidates
-from .loop.in_memory import sample_held_out as sample_held_out
-from .loop.in_memory import score_groups as score_groups
 from .loop.rounds import run_rounds as run_rounds
 from .loop.run import Run as Run
+from .loop.sampling import sample_candidates as sample_candidates
+from .loop.sampling import sample_held_out as sample_held_out
+from .loop.scoring import score_groups as score_groups
 from .loop.stored_scores import build_combination as build_combination
 from .loop.stored_scores import load_scores as load_scores
 from .pipelines.diffusion.policy import DiffusionPolicy as DiffusionPolicy

@@ -72,12 +72,20 @@ def score_samples(
         ScoringError: a reward failed on more samples than `max_failed` allows.
     """
     weights = check_rewards(rewards)
+    values = compute_scores(samples, rewards, batch_size=batch_size, max_failed=max_failed)
+    combination = RewardCombination(weights=weights, method=combine)
+    return combine_rewards(samples, values, combination, mask_inapplicable(samples, rewards))
+
+
+def compute_scores(
+    samples: Sequence[Sample], rewards: Sequence[WeightedReward], *, batch_size: int, max_failed: float | None
+) -> dict[str, torch.Tensor]:
+    """Return the result of `score_in_batches` for each reward by its name."""
     values = {}
     for weighted in rewards:
         reward = weighted.reward
         values[reward.name] = score_in_batches(samples, reward, batch_size=batch_size, max_failed=max_failed)
-    combination = RewardCombination(weights=weights, method=combine)
-    return combine_rewards(samples, values, combination, mask_inapplicable(samples, rewards))
+    return values
 
 
 def mask_inapplicable(samples: Sequence[Sample], rewards: Sequence[WeightedReward]) -> dict[str, torch.Tensor]:

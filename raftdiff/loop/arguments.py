@@ -13,6 +13,7 @@ from raftdiff.core.errors import ConfigError, DataError, short_repr
 from raftdiff.core.policy import Policy
 from raftdiff.core.references import ReferenceReward
 from raftdiff.core.reward import Reward, WeightedReward
+from raftdiff.core.reward_history import RewardHistory
 from raftdiff.core.types import Message, Prompt
 from raftdiff.data.input_images import check_input_images
 from raftdiff.data.prompts import ONE_PROMPT_HINT, iter_prompts
@@ -33,6 +34,13 @@ def check_round(round: object) -> None:
     """Raise ConfigError unless this is the number of a round."""
     if not isinstance(round, Integral) or int(round) < 1:
         raise ConfigError(f"round is {short_repr(round)}, but rounds start at 1: count them with `range(1, n + 1)`")
+
+
+def as_history(history: object) -> RewardHistory:
+    """Return an empty history for None. Raises ConfigError for anything else that is no history."""
+    if history is not None and not isinstance(history, RewardHistory):
+        raise ConfigError(f"history: {short_repr(history)} is no RewardHistory; create one before the first round")
+    return history or RewardHistory()
 
 
 def as_prompts(prompts: Sequence[PromptLike], policy: Policy) -> list[Prompt]:

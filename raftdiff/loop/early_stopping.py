@@ -1,12 +1,12 @@
 """Decide whether a run continues, goes back or stops (docs/recipe.md#when-a-run-does-harm).
 
-Every decision is a function of the reports, so all processes and a resumed run take the same.
+Every decision is a function of its arguments, so all processes and a resumed run take the same.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import replace
 from statistics import fmean
 from typing import Literal, NamedTuple
@@ -15,7 +15,6 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Phase, RoundReport
 from raftdiff.functional.objectives import compute_scale
 from raftdiff.runtime.cost_tracker import count_training_passes
-from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.training.step_size import SETBACK_FACTOR
 from raftdiff.verdict.evaluation import HELD_OUT_PAIRS
 from raftdiff.verdict.faults import choose_rollback_round, find_fault, find_large_loss
@@ -46,8 +45,12 @@ class Decision(NamedTuple):
     """The round to go back to; 0 is the base model."""
 
 
-def decide(config: RunConfig, reports: Sequence[RoundReport]) -> Decision:
-    """Decide what a run does after the last of these reports. Rounds that it has undone do not count."""
+def decide(config: RunConfig, reports: Sequence[RoundReport], saved_rounds: Container[int]) -> Decision:
+    """Decide what a run does after the last of these reports. Rounds that it has undone do not count.
+
+    It can go back only to `saved_rounds`, those with a checkpoint. The base model has none if the run began without
+    early stopping.
+    """
     if reason := get_stop_reason(config, reports, count_training_passes(reports)):
         return Decision("stop", reason)
 
@@ -60,9 +63,7 @@ def decide(config: RunConfig, reports: Sequence[RoundReport]) -> Decision:
     best_round = choose_rollback_round(history)
     if harm := _describe_harm(history, last_round, best_round):
         reason, advice = harm
-        # The base model has no checkpoint if the run began without early stopping.
-        has_checkpoint = CheckpointManager(config.paths.checkpoints).path(best_round).exists()
-        if has_checkpoint and _count_setbacks(reports) < MAX_SETBACKS:
+        if best_round in saved_rounds and _count_setbacks(reports) < MAX_SETBACKS:
             return Decision("go back", reason, advice, best_round)
         return Decision("stop", f"{reason} (evaluation.early_stopping)")
     if _lacks_signal(history, num_rounds_left=config.rounds - last_round):

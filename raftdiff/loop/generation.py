@@ -238,6 +238,14 @@ def generate_missing(
     return [samples_by_id[job.id] for job in jobs]
 
 
+def generate_in_memory(sampler: Sampler, generate: GenerateFn, jobs: Sequence[Sample], batch_size: int) -> list[Sample]:
+    """Generate the samples of the jobs in this process, in the batches of `generate_missing`, and store nothing."""
+    samples: dict[str, Sample] = {}
+    for batch in split_jobs(sampler, jobs, batch_size):
+        samples |= {sample.id: sample for sample in generate_batch(sampler, generate, batch)}
+    return [samples[job.id] for job in jobs]
+
+
 def generate_batch(sampler: Sampler, generate: GenerateFn, jobs: Sequence[Sample]) -> list[Sample]:
     """Generate the samples of jobs that have one image size."""
     with sampler.use_size(jobs[0].size):

@@ -1,23 +1,31 @@
-"""The loop: sample, score, select, train, evaluate, publish."""
+"""The loop: sample, score, update, evaluate, save."""
 
 from __future__ import annotations
 
-from raftdiff.core.types import RoundReport
+from collections.abc import Sequence
+
+from raftdiff.core.reward_history import RewardHistory
+from raftdiff.core.types import Group, RoundReport, Sample
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.batches import explain_out_of_memory
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.torch_state import default_torch_state
 from raftdiff.storage.metrics import read_metrics
 
-from . import early_stopping, sampling, scoring, selection, time_limit, train_stage
-from .evaluation.final_evaluation import complete_last_report
-from .evaluation.interim import evaluate_base, evaluate_if_due
+from .evaluation.interim import evaluate_base
+from .evaluation_schedule import complete_last_report, evaluate_if_due
 from .folder import publishing
 from .folder.new_run_advice import check_run_format, explain_new_run
 from .folder.resume import back_up_run, explain_how_to_resume, start_or_resume
+from .log_ratios import add_log_ratios
 from .prompt_encoding import encode_prompts_ahead
+from .round_plans import RoundPlan, plan_rounds
 from .run import Run, RunContext, open_run
+from .sampling import sample_candidates
+from .scoring import score_groups
+from .stored_scores import group_scored_samples
 from .time_left import show_time_left
+from .train_stage import update_policy
 
 
 @explain_out_of_memory()
@@ -68,32 +76,53 @@ def take_rounds(context: RunContext, reports: list[RoundReport], *, first_step: 
 
     The report of each new round is appended to `reports`. The first of them resumes at optimizer step `first_step`.
     """
-    run = context.run
-    base = reports[0].evaluations[0]
-    first_round = reports[-1].round + 1
-    for round in range(first_round, run.config.rounds + 1):
-        decision = early_stopping.decide(run.config, reports)
-        if round > first_round:  # each command makes progress
-            decision = time_limit.stop_if_late(run, reports, decision)
-        if decision.action == "stop":
-            run.display.log(f"stopped after round {round - 1}: {decision.reason}")
-            return
-        phase = early_stopping.compute_next_phase(run, reports, decision)
-        if decision.action == "go back" and first_step == 0:  # a round that resumes has gone back already
-            early_stopping.go_back(context, decision, phase)
-        prompts = sampling.choose_prompts(context, phase.sampled_round, [report.tied_prompts for report in reports[1:]])
-        if round == first_round:
-            prompts = time_limit.limit_prompts(context, phase, prompts, reports)
-        with context.learner.use_ema():  # a run that averages its weights also samples with the average
-            samples = sampling.sample_round(context, phase, prompts)
-        groups, moments = scoring.score_round(context, phase, samples, reports[-1].moments)
-        examples = selection.select(context, round, phase, prompts, groups)
-        metrics = train_stage.train_round(context, round, phase, groups, examples, reports, first_step=first_step)
-        report = publishing.summarize_round(context, round, phase, groups, moments, examples, metrics, base)
+    for plan in plan_rounds(context, reports, first_step):  # keeps the time limit, stops early, goes back after harm
+        history = RewardHistory.from_reports(reports)
+        samples = sample_round(context, plan, history)
+        groups = score_round(context, plan, samples, history)
+        metrics, num_examples = update_policy(context, plan, groups, history, reports)
+        report = publishing.summarize_round(
+            context, plan.round, plan.phase, groups, history, num_examples, metrics, base=reports[0].evaluations[0]
+        )
         report = evaluate_if_due(context, report, reports)
         publishing.publish_round(context, report, reports)
         reports.append(report)
-        if context.resume_step is not None:
-            run.display.log(f"the time limit has cut round {round} short; complete it with {run.resume_hint}")
-            return
-        first_step = 0
+
+
+def sample_round(context: RunContext, plan: RoundPlan, history: RewardHistory) -> list[Sample]:
+    """Call `sample_candidates` with the run's store, unless the algorithm does not sample."""
+    run = context.run
+    if not run.algorithm.samples:
+        return []
+    with context.learner.use_ema():  # a run that averages its weights also samples with the average
+        return sample_candidates(
+            run.policy,
+            run.prompts,
+            run.config,
+            plan.phase.sampled_round,
+            run.algorithm.noise_level,
+            history=history,
+            teacher=run.teacher,
+            max_prompts=len(plan.prompts),
+            context=context,
+            rewards=run.rewards,
+        )
+
+
+def score_round(context: RunContext, plan: RoundPlan, samples: Sequence[Sample], history: RewardHistory) -> list[Group]:
+    """Call `score_groups` with the run's store, and add the data and log-ratios that the algorithm asks for."""
+    run = context.run
+    if not samples:
+        return []
+    data = [example.sample for example in run.data] if run.algorithm.trains_on == "samples and data" else []
+    groups = score_groups(
+        samples, run.rewards, run.config, history=history, phase=plan.phase, data=data, context=context
+    )
+    if not run.algorithm.needs_log_ratio:
+        return groups
+    round = plan.phase.sampled_round
+    scored_by_id = {scored.sample.id: scored for group in groups for scored in group.samples}
+    candidates = [scored_by_id[sample.id] for sample in (*samples, *data)]  # their order determines their noise
+    # A round that resumes has taken steps already, and must select what it selected before them.
+    with context.stage(round, "log-ratio", len(candidates)), context.learner.trainer.use_old_policy():
+        return group_scored_samples(add_log_ratios(context, run.policy, candidates, round))

@@ -1,4 +1,4 @@
-"""Choose the training examples of a round."""
+"""The training examples of a round that do not come from its own samples."""
 
 from __future__ import annotations
 
@@ -7,37 +7,33 @@ from collections.abc import Sequence
 import numpy as np
 
 from raftdiff.config.schema import RunConfig
-from raftdiff.core.types import Example, Group, Phase, Prompt, Sample, ScoredSample
+from raftdiff.core.types import Example, Group, Sample, ScoredSample
 from raftdiff.functional.selection import compute_mix_counts
 from raftdiff.storage.samples import SampleStore
 
 from .generation import make_round_jobs
-from .run import RunContext
+from .round_plans import RoundPlan
+from .run import Run, RunContext
 from .stored_scores import group_scored_samples
 
 
-def select(
-    context: RunContext, round: int, phase: Phase, prompts: Sequence[Prompt], groups: Sequence[Group]
-) -> Sequence[Example]:
-    """Choose the examples to train on, and record which of the round's samples are among them.
-
-    Returns:
-        The algorithm's selection, followed by replayed and user-supplied examples. If it is offline, `run.data`.
-    """
+def record_and_mix(context: RunContext, plan: RoundPlan, selected: Sequence[Example]) -> Sequence[Example]:
+    """Store the algorithm's selection, and return it followed by replayed and user-supplied examples."""
     run = context.run
+    if context.is_main:
+        context.store.write_selection(plan.round, selected, sampled_round=plan.phase.sampled_round)
+    replayed_rounds = range(1, plan.round) if run.config.algorithm.replay else []
+    replay_buffer = _ReplayBuffer(context.store, replayed_rounds)
+    data = () if run.algorithm.trains_on == "samples and data" else run.data  # then it was among the candidates
+    return _mix_examples(selected, replay_buffer, data, run.config, plan.round)
+
+
+def select_without_samples(run: Run, plan: RoundPlan) -> Sequence[Example]:
+    """Return the examples of an algorithm that does not sample: the user's data, or its choice of prompts and seeds."""
     if run.algorithm.trains_on == "data":
         return run.data
-    if not run.algorithm.samples:
-        groups = group_jobs(make_round_jobs(run.config, prompts, round))
-        return run.algorithm.select(groups, round=round, seed=run.config.seed, phase=phase)
-    with context.cost_tracker.stage("select"):
-        examples = run.algorithm.select(groups, round=round, seed=run.config.seed, phase=phase)
-        if context.is_main:
-            context.store.write_selection(round, examples, sampled_round=phase.sampled_round)
-        replayed_rounds = range(1, round) if run.config.algorithm.replay else []
-        replay_buffer = _ReplayBuffer(context.store, replayed_rounds)
-        data = () if run.algorithm.trains_on == "samples and data" else run.data  # then it is in `groups` already
-        return _mix_examples(examples, replay_buffer, data, run.config, round)
+    groups = group_jobs(make_round_jobs(run.config, plan.prompts, plan.round))
+    return run.algorithm.select(groups, round=plan.round, seed=run.config.seed, phase=plan.phase)
 
 
 def group_jobs(jobs: Sequence[Sample]) -> list[Group]:

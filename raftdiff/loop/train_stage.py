@@ -1,75 +1,101 @@
-"""The train stage of a round: run the `Learner`, with progress, checkpoints and stop requests."""
+"""The update stage of a round: run the `Learner`, with progress, checkpoints and stop requests."""
 
 from __future__ import annotations
 
 import signal
 from collections.abc import Mapping, Sequence
 from functools import partial
+from typing import Any
 
-from raftdiff.core.types import Example, Group, Phase, RoundReport
+from raftdiff.core.reward_history import RewardHistory
+from raftdiff.core.types import Evaluation, Example, Group, RoundReport
 from raftdiff.functional.objectives import compute_base_moments
 from raftdiff.reward_models.scoring import compute_differentiable_reward
 from raftdiff.runtime.distributed import any_process
+from raftdiff.training.trainer import ImageRewardFn
 
 from . import time_limit
 from .budget import HELD_OUT_LOSS, count_rounds_per_checkpoint
 from .evaluation.held_out_loss import compute_held_out_loss
 from .folder.checkpointing import save_checkpoint
-from .run import RunContext
+from .round_plans import RoundPlan
+from .run import Run, RunContext
+from .selection import record_and_mix, select_without_samples
 
 
-def train_round(
+def update_policy(
     context: RunContext,
-    round: int,
-    phase: Phase,
+    plan: RoundPlan,
     groups: Sequence[Group],
-    examples: Sequence[Example],
+    history: RewardHistory,
     reports: Sequence[RoundReport],
-    *,
-    first_step: int,
-) -> dict[str, float]:
-    """Take the optimizer steps of a round, with a checkpoint every `training.save_every_steps`.
+) -> tuple[dict[str, float], int]:
+    """Call `Learner.update` with the run's progress display, checkpoints, time limit and further examples.
+
+    An algorithm that does not sample has no groups to select from, so its examples go to `Learner.train`.
 
     Returns:
-        The mean metrics of the round. See `Learner.train`. With held-out examples, also their loss.
+        The mean metrics of the round, and the number of its examples. With held-out examples, the metrics include
+        their loss.
 
     Raises:
         Interrupted: a process was asked to stop. If each round has a checkpoint, one is saved first.
     """
     run = context.run
-    save_every = run.config.training.save_every_steps
-    # A checkpoint within a round needs the one from its start, in case the round must be repeated.
-    has_checkpoint_each_round = count_rounds_per_checkpoint(run.config, run.algorithm) == 1
+    learner = context.learner
+    examples: Sequence[Example] = ()
 
-    def after_step(step: int, metrics: Mapping[str, float]) -> None:
-        run.display.advance(1, metrics)
-        # All processes must agree to stop: one that continued alone would wait for the others forever.
-        should_stop = any_process(run.accelerator, bool(context.stop))
-        if (should_stop and has_checkpoint_each_round) or (save_every and step % save_every == 0):
-            save_checkpoint(context, round - 1, step, reports)
-        if should_stop:
-            context.wait_for_everyone()
-            if not context.stop:  # only another process received the signal
-                context.stop.signum = signal.SIGTERM.value
-            context.stop.check()
+    def start_training(selected: Sequence[Example]) -> Sequence[Example]:
+        nonlocal examples
+        examples = selected
+        if run.algorithm.samples:
+            examples = record_and_mix(context, plan, selected)
+        num_steps = learner.compute_round_size(len(examples)).num_steps
+        context.display.stage(plan.round, "train", num_steps - plan.first_step)
+        return examples
 
-    reward = None
-    if run.algorithm.needs_reward_gradients:
-        base_moments = compute_base_moments(reports[0].evaluations[0], context.run.reward_weights)
-        reward = partial(compute_differentiable_reward, run.rewards, run.config.combine, base_moments)
-        reward = partial(reward, cap=run.algorithm.reward_cap)
-    num_steps = context.learner.compute_round_size(len(examples)).num_steps
-    with context.stage(round, "train", num_steps - first_step), context.stop.deferred():
-        metrics = context.learner.train(
-            examples,
-            round=round,
-            phase=phase,
-            groups=groups,
-            reward=reward,
-            first_step=first_step,
-            after_step=after_step,
-            should_end=partial(time_limit.pause_training_if_late, context, round, reports),
-        )
+    options: dict[str, Any] = {
+        "round": plan.round,
+        "phase": plan.phase,
+        "reward": _make_differentiable_reward(run, reports[0].evaluations[0]),
+        "first_step": plan.first_step,
+        "after_step": partial(_after_step, context, plan.round, reports),
+        "should_end": partial(time_limit.pause_training_if_late, context, plan.round, reports),
+    }
+    with context.cost_tracker.stage("train"), context.stop.deferred():
+        if run.algorithm.samples:
+            metrics = learner.update(groups, history=history, after_select=start_training, **options)
+        else:
+            metrics = learner.train(start_training(select_without_samples(run, plan)), **options)
     if run.held_out_data and not run.algorithm.pairs:
-        metrics[HELD_OUT_LOSS] = compute_held_out_loss(context, round)
-    return metrics
+        metrics[HELD_OUT_LOSS] = compute_held_out_loss(context, plan.round)
+    return metrics, len(examples)
+
+
+def _make_differentiable_reward(run: Run, base: Evaluation) -> ImageRewardFn | None:
+    """Return the combined reward on the base model's scale, if the loss backpropagates through it."""
+    if not run.algorithm.needs_reward_gradients:
+        return None
+    moments = compute_base_moments(base, run.reward_weights)
+    return partial(
+        compute_differentiable_reward, run.rewards, run.config.combine, moments, cap=run.algorithm.reward_cap
+    )
+
+
+def _after_step(
+    context: RunContext, round: int, reports: Sequence[RoundReport], step: int, metrics: Mapping[str, float]
+) -> None:
+    """Show the progress, save a checkpoint every `training.save_every_steps`, and stop if a process was asked to."""
+    save_every = context.config.training.save_every_steps
+    # A checkpoint within a round needs the one from its start, in case the round must be repeated.
+    has_checkpoint_each_round = count_rounds_per_checkpoint(context.config, context.run.algorithm) == 1
+    context.display.advance(1, metrics)
+    # All processes must agree to stop: one that continued alone would wait for the others forever.
+    should_stop = any_process(context.accelerator, bool(context.stop))
+    if (should_stop and has_checkpoint_each_round) or (save_every and step % save_every == 0):
+        save_checkpoint(context, round - 1, step, reports)
+    if should_stop:
+        context.wait_for_everyone()
+        if not context.stop:  # only another process received the signal
+            context.stop.signum = signal.SIGTERM.value
+        context.stop.check()

@@ -144,6 +144,10 @@ class CheckpointManager:
         """
         return self.folder / f"round-{round:04d}-step-{step:05d}"
 
+    def list_rounds(self) -> list[int]:
+        """List the finished rounds that have a checkpoint, without verifying it."""
+        return [round for round, step in self._list_saved() if step == 0]
+
     def load_latest(self, *, skip_provisional: bool = False) -> tuple[Checkpoint | None, list[str]]:
         """Load the latest checkpoint that matches its manifest.
 

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import torch
 from accelerate import Accelerator
@@ -16,7 +17,9 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import ImagePolicy, Policy, TextPolicy
+from raftdiff.core.reward_history import RewardHistory
 from raftdiff.core.types import Example, Group, Phase, Sample
+from raftdiff.functional.selection import find_tied_prompts
 from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.distributed import all_reduce_mean
 from raftdiff.runtime.torch_state import default_torch_state
@@ -99,13 +102,26 @@ class Learner:
         self._probe_samples: list[Sample] = []
         self._probe: DriftProbe | None = None  # between rounds, if its last measurement is of the current weights
 
-    def update(self, groups: Sequence[Group], phase: Phase | None = None) -> dict[str, float]:
+    def update(
+        self,
+        groups: Sequence[Group],
+        phase: Phase | None = None,
+        *,
+        history: RewardHistory | None = None,
+        round: int | None = None,
+        after_select: Callable[[Sequence[Example]], Sequence[Example]] = lambda examples: examples,
+        **options: Any,
+    ) -> dict[str, float]:
         """Select examples from scored samples, and train on them for the next round.
 
         Args:
             groups: the scored samples of the policy, one group for each prompt. See `score_groups`.
             phase: the round's position in the schedule of the algorithm, such as an Improve step of ReST. By default,
                 the samples are new.
+            history: that of the earlier rounds, to which this adds the prompts that have tied.
+            round: the round number, if it is not the one after `self.round`, as after loading an earlier state.
+            after_select: gets the selected examples, and returns those to train on, for example with your own data.
+            **options: further arguments of `train`, such as `after_step`.
 
         Returns:
             The metrics of the round. See `train`.
@@ -117,10 +133,12 @@ class Learner:
             raise ConfigError(
                 f"{type(self.algorithm).__name__} selects no scored samples: pass its examples to `train`"
             )
-        round = self.round + 1
+        round = self.round + 1 if round is None else round
         phase = phase or Phase(sampled_round=round)
-        examples = self.algorithm.select(groups, round=round, seed=self._seed, phase=phase)
-        return self.train(examples, round=round, phase=phase, groups=groups)
+        examples = after_select(self.algorithm.select(groups, round=round, seed=self._seed, phase=phase))
+        if history is not None:
+            history.tied_prompts[round] = () if phase.improve else find_tied_prompts(groups, examples)
+        return self.train(examples, round=round, phase=phase, groups=groups, **options)
 
     @default_torch_state()
     def train(

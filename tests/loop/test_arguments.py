@@ -37,6 +37,8 @@ def needs_answer(images, prompts, answer):
     [
         *(({"round": round}, "rounds start at 1") for round in (0, -1, 1.5, None)),
         ({"noise_level": -1.0}, "noise_level"),
+        ({"max_prompts": 0}, "max_prompts"),
+        ({"history": {}}, "RewardHistory"),
         ({"config": {"seed": 1}}, "RunConfig"),
         ({"policy": object()}, "no Policy"),
     ],

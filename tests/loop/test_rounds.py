@@ -211,7 +211,7 @@ def test_cost_tracker_counts_all_denoiser_rows(tmp_path):
     assert cost["sample"] == 4 * 2 * 2 * 2  # prompts x samples x steps x (with and without the prompt)
     assert cost["train"] == 3 * 2 * 3  # steps x batch x (forward and backward, without guidance)
     assert cost["evaluate"] == 4 * 2
-    assert cost["score"] == cost["select"] == 0
+    assert cost["score"] == 0
 
 
 def test_held_out_seeds_are_never_trained_on(two_rounds):

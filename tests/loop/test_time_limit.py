@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import pytest
 import torch
@@ -115,10 +114,15 @@ def test_rounds_that_were_cut_short_are_completed(train, case: str):
         assert [report.training for report in result.reports] == [report.training for report in whole.reports]
 
 
+def interrupt_training(display: RecordingDisplay, round: int, name: str, total: int) -> None:
+    if name == "train":
+        raise KeyboardInterrupt
+
+
 def test_run_can_be_opened_while_its_last_round_is_being_completed(train, monkeypatch):
     result, _, _ = train(60, training={"steps": 40})
     with monkeypatch.context() as patch:
-        patch.setattr("raftdiff.loop.train_stage.train_round", Mock(side_effect=KeyboardInterrupt))
+        patch.setattr(RecordingDisplay, "stage", interrupt_training)
         with pytest.raises(KeyboardInterrupt):
             train(None, resume=True, training={"steps": 40})
     assert [report.round for report in read_finished_reports(result.config.folder)] == [0]

@@ -149,14 +149,19 @@ SHORT_RUN = {
 BY_MODALITY = {
     "IMAGE": {
         "rewards": ["shapes-rating", "jpeg"],
+        "combine": "worst-case",  # which standardizes each reward over all rounds
         "sampling": {"num_inference_steps": 9, "rollout_steps": 3, "batch_size": 8},
         "evaluation": {"prompts": "shapes:single/5/2"},
     },
-    "TEXT": {"evaluation": {"prompts": "shapes-text:translation/6/12"}},
+    "TEXT": {
+        "prompts": {"source": "shapes-text:translation/8", "per_round": 6},  # so that a tied prompt has another turn
+        "algorithm": {"name": "raft", "options": {"keep_ties": False}},
+        "sampling": {"samples_per_prompt": 3},
+        "evaluation": {"prompts": "shapes-text:translation/6/12", "early_stopping": False},
+    },
 }
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("modality", BY_MODALITY)
 def test_minimal_raft_ends_with_the_weights_and_gains_of_align(modality, monkeypatch, tmp_path):
     monkeypatch.syspath_prepend(str(EXAMPLES))
@@ -178,6 +183,8 @@ def test_minimal_raft_ends_with_the_weights_and_gains_of_align(modality, monkeyp
     )
     [expected], [actual] = (list(folder.glob("*.safetensors")) for folder in (result.lora_path, tmp_path / "lora"))
     assert result.exported.round == 3
+    if modality == "TEXT":
+        assert any(report.tied_prompts for report in result.reports[:3])
     assert any(tensor.any() for name, tensor in load_file(actual).items() if "lora_B" in name)
     torch.testing.assert_close(load_file(actual), load_file(expected), rtol=0, atol=0)
     assert evaluated.aligned[0].gains["reward"].mean == result.aligned[0].gains["reward"].mean

@@ -198,7 +198,7 @@ def test_reward_without_a_weight_is_never_judged(section, change):
         run.config = run.config.model_copy(update={"rewards": [*run.config.rewards, unweighted]})
     assert run.verdict.kind == "healthy"
     assert "cost" not in run.verdict.summary
-    assert decide(run.config, run.reports).action == "continue"
+    assert decide(run.config, run.reports, saved_rounds=[0]).action == "continue"
 
 
 # ------------------------------------------------------------------------------------------------ what it rests on

@@ -20,58 +20,23 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.core.policy import AdaptedSampler
 from raftdiff.core.references import ReferenceReward
 from raftdiff.core.reward import WeightedReward
-from raftdiff.core.types import Evaluation, FinalPart, PairedEvaluation, Prompt, RoundReport, Sample
-from raftdiff.loop import time_limit
+from raftdiff.core.types import FinalPart, PairedEvaluation, Prompt, Sample
 from raftdiff.loop.budget import count_full_size_ratio
 from raftdiff.loop.context import Context
-from raftdiff.loop.folder.checkpointing import load_export_adapter
 from raftdiff.loop.generation import make_evaluation_jobs, run_jobs
 from raftdiff.loop.reward_values import compute_reward_values
-from raftdiff.loop.run import Run, RunContext
-from raftdiff.loop.time_left import count_final_samples, show_final_time_left, show_time_left
+from raftdiff.loop.run import Run
 from raftdiff.runtime.batches import explain_out_of_memory
 from raftdiff.runtime.distributed import detect_lost_peers, shared_temporary_directory
 from raftdiff.runtime.interrupts import handle_stop_signals
-from raftdiff.storage.metrics import write_final_evaluation
 from raftdiff.storage.samples import SampleStore
 from raftdiff.verdict.sequential import choose_next_look, list_full_size_looks, list_other_looks, needs_fresh_seeds
-from raftdiff.verdict.verdict import collect_evidence
 
 from .evaluate import evaluate
-from .interim import add_side_metrics, evaluate_interim, evaluate_last_round
+from .interim import add_side_metrics, evaluate_interim
 from .references import set_baselines
 
 FRESH_SEED_OFFSET = 2**33
-
-
-def complete_last_report(context: RunContext, reports: list[RoundReport]) -> None:
-    """Add the evaluations that are due only at the end of a run to its last report, in place."""
-    if not reports[-1].evaluations:  # the round was not known to be the last one when it was published
-        show_time_left(context.run, reports, has_stopped=True)
-        reports[-1] = evaluate_last_round(context, reports)
-    run = context.run
-    final = collect_evidence(run.config, reports)
-    chosen = final["held-out"]
-    stored = reports[-1].final.get("held-out")
-    is_interim = stored is None or stored.round != chosen.round
-    if is_interim and needs_fresh_seeds(run.config, len(run.held_out), chosen.num_candidates):
-        del final["held-out"]
-
-    def has_time_for(part: FinalPart, num_seeds: int) -> bool:
-        stored = reports[-1].final.get(part)
-        num_samples = count_final_samples(run, {part: num_seeds - (stored.seeds_per_prompt if stored else 0)})
-        return time_limit.get_seconds_left_after(run, reports, num_samples) >= 0
-
-    context.release_learner()  # larger images need its memory
-    run.policy.load_adapter(load_export_adapter(context.checkpoints.load(chosen.round)))
-    parts = FinalEvaluation.of_run(run, context, context.folder, chosen.round)
-    for part, pair in parts.take_remaining_looks(final, has_time_for, partial(show_final_time_left, run, reports)):
-        last = reports[-1]
-        pair = _keep_side_metrics(pair, chosen) if part == "held-out" else pair
-        reports[-1] = replace(last, final={**last.final, part: pair}, costs=(*last.costs, *context.collect_costs()))
-        if context.is_main:
-            context.check_lock()
-            write_final_evaluation(context.paths, reports[-1])
 
 
 def repeat_final_evaluation(run: Run, round: int, num_candidates: int) -> dict[FinalPart, PairedEvaluation]:
@@ -99,18 +64,6 @@ def repeat_final_evaluation(run: Run, round: int, num_candidates: int) -> dict[F
             base = add_side_metrics(run, context, folder, 0, held_out.base)
         aligned = add_side_metrics(run, context, folder, round, held_out.aligned)
         return {**final, "held-out": replace(held_out, base=base, aligned=aligned)}
-
-
-def _keep_side_metrics(new: PairedEvaluation, old: PairedEvaluation) -> PairedEvaluation:
-    """Copy the results of `add_side_metrics`, which do not depend on the seeds."""
-
-    def merge(evaluations: Sequence[Evaluation], source: Evaluation) -> tuple[Evaluation, ...]:
-        first, *others = evaluations
-        metrics = {name: value for name, value in source.metrics.items() if name not in source.per_sample}
-        gains = {name: value for name, value in source.gains.items() if name in metrics}
-        return replace(first, metrics={**first.metrics, **metrics}, gains={**first.gains, **gains}), *others
-
-    return replace(new, base=merge(new.base, old.base[0]), aligned=merge(new.aligned, old.aligned[0]))
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,9 +13,9 @@ import numpy as np
 import torch
 
 from raftdiff.core.errors import ConfigError, EndpointError, ExportMismatchError, SamplingError, ScoringError, truncate
-from raftdiff.core.types import Evaluation, Example, Group, Moments, Phase, RoundReport, Sample, ScoredSample
+from raftdiff.core.reward_history import RewardHistory
+from raftdiff.core.types import Evaluation, Example, Group, Phase, RoundReport, Sample, ScoredSample
 from raftdiff.functional.objectives import compute_evaluation_scores
-from raftdiff.functional.selection import find_tied_prompts
 from raftdiff.loop.budget import count_rounds_per_checkpoint, ends_block, get_stop_reason
 from raftdiff.loop.run import Run, RunContext
 from raftdiff.loop.time_left import show_time_left
@@ -52,8 +52,8 @@ def summarize_round(
     round: int,
     phase: Phase,
     groups: Sequence[Group],
-    moments: Mapping[str, Moments],
-    examples: Sequence[Example],
+    history: RewardHistory,
+    num_examples: int,
     training: Mapping[str, float],
     base: Evaluation,
 ) -> RoundReport:
@@ -77,13 +77,13 @@ def summarize_round(
         scored=len(scored_samples),
         failed=len(all_samples) - len(scored_samples) - num_invalid,
         skipped=num_invalid,
-        selected=len(examples),
+        selected=num_examples,
         rewards=_compute_reward_means(context, scored_samples, base) if scored_samples else {},
         training=training,
         costs=context.collect_costs(),
         phase=phase,
-        moments=moments,
-        tied_prompts=find_tied_prompts(groups, examples) if can_skip_prompts and not phase.improve else (),
+        moments=history.moments,
+        tied_prompts=history.tied_prompts.get(round, ()) if can_skip_prompts else (),
     )
 
 
@@ -128,7 +128,14 @@ def _combine_as_in_evaluations(context: RunContext, samples: Sequence[ScoredSamp
 def publish_base(context: RunContext, evaluations: tuple[Evaluation, ...]) -> RoundReport:
     """Record the base model's evaluations as round 0, and return its report. All processes must call this."""
     report = summarize_round(
-        context, 0, Phase(sampled_round=0), groups=[], moments={}, examples=[], training={}, base=evaluations[0]
+        context,
+        0,
+        Phase(sampled_round=0),
+        groups=[],
+        history=RewardHistory(),
+        num_examples=0,
+        training={},
+        base=evaluations[0],
     )
     report = replace(report, evaluations=evaluations)
     if context.is_main:

@@ -14,6 +14,7 @@ from raftdiff.config.paths import differs_only_in_paths, list_working_directorie
 from raftdiff.config.run_commands import format_resume
 from raftdiff.core.errors import ChangedRunError, OutageError, PeerError, ResumeError, StorageError, mask_passwords
 from raftdiff.core.layout import RunPaths
+from raftdiff.core.reward_history import RewardHistory
 from raftdiff.core.types import StageCost
 from raftdiff.loop.budget import count_rounds_per_checkpoint
 from raftdiff.loop.context import Display
@@ -310,13 +311,13 @@ def _get_reason_to_repeat_round(context: RunContext, checkpoint: Checkpoint) -> 
     if "sampling.samples_per_prompt" in _diff_settings(run, RunPaths(checkpoint.folder).config):
         return "sampling.samples_per_prompt has changed"
     reports = parse_metrics(checkpoint.file(context.paths.metrics.name), context.paths.metrics)
-    phase = compute_next_phase(run, reports, decide(run.config, reports))
+    phase = compute_next_phase(run, reports, decide(run.config, reports, context.checkpoints.list_rounds()))
     if phase.improve:  # the samples are from an earlier round, so repeating this one would not bring them back
         return None
 
     round = phase.sampled_round
-    tied_ids = [report.tied_prompts for report in reports[1:]]
-    prompts = choose_prompts(context, round, tied_ids) if run.algorithm.samples else []
+    history = RewardHistory.from_reports(reports)
+    prompts = choose_prompts(run.prompts, run.config, round, history) if run.algorithm.samples else []
     jobs = make_round_jobs(run.config, prompts, round)
     if len(list_stored_jobs(jobs, context.store, round, run.accelerator)) < len(jobs):
         return "some of its samples are corrupt or missing"

@@ -17,7 +17,7 @@ from raftdiff.shapes.captions import parse_caption
 from raftdiff.shapes.oracle import rate_image
 from raftdiff.shapes.scenes import random_scene, render
 from raftdiff.shapes.texts import generate_corpus, mistranslate
-from raftdiff.storage.files import publish_folder
+from raftdiff.storage.manifests import publish_folder
 
 NUM_VOTES = 150
 WRONG_VOTE_RATE = 0.15

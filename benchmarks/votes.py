@@ -43,7 +43,7 @@ from raftdiff.functional.intervals import gain_interval
 from raftdiff.pipelines.lora.apply import load_lora
 from raftdiff.reporting.result import Result
 from raftdiff.reward_models.outputs import to_array
-from raftdiff.storage.files import MANIFEST, read_meta
+from raftdiff.storage.manifests import MANIFEST, read_meta
 
 from . import datasets
 from .common import console, format_interval, parse_args, print_table, run_or_resume

@@ -22,7 +22,7 @@ from raftdiff.core.types import Sample
 from raftdiff.runtime.batches import is_out_of_memory
 from raftdiff.runtime.checks import Check, Outcome, compute_rounding_limit, grade_difference, report_check
 from raftdiff.runtime.sharding import swap_parameters
-from raftdiff.storage.files import wrap_os_errors
+from raftdiff.storage.file_errors import wrap_os_errors
 
 from .lora.adapter import Adapter
 from .lora.lora import OutputMismatchError, compute_relative_error

@@ -17,7 +17,9 @@ from raftdiff.data.image_folders import CAPTION_EXTENSIONS, iter_image_rows
 from raftdiff.data.images import decode_image
 from raftdiff.data.references import load_references
 from raftdiff.reporting.images import SampleView, embed_image
-from raftdiff.storage.files import publish_folder, remove, wrap_os_errors
+from raftdiff.storage.file_errors import wrap_os_errors
+from raftdiff.storage.files import remove
+from raftdiff.storage.manifests import publish_folder
 
 EXAMPLES_DIR = ".examples"  # next to the run folders
 THUMBNAIL_SIDE = 192  # pixels

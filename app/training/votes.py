@@ -22,7 +22,7 @@ from raftdiff.core.types import BlindTest
 from raftdiff.data.prompts import serialize_source
 from raftdiff.functional.intervals import MIN_COUNT
 from raftdiff.reward_models.preferences.votes import MIN_VOTES
-from raftdiff.storage.files import read_meta
+from raftdiff.storage.manifests import read_meta
 from raftdiff.workflows.blind_votes import record_blind_test
 from raftdiff.workflows.runs import resolve_run_config
 

@@ -17,7 +17,7 @@ from raftdiff.pipelines.lora.adapter import Adapter
 from raftdiff.pipelines.lora.files import list_weight_files
 from raftdiff.pipelines.quantization import get_quantized_format
 from raftdiff.runtime.sharding import distribute, gather_to_cpu, is_sharded, swap_parameters
-from raftdiff.storage.files import write_safetensors
+from raftdiff.storage.safetensors_files import write_safetensors
 
 
 class FullWeights(Adapter):

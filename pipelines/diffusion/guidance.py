@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import inspect
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 
 from diffusers import DiffusionPipeline, ModularPipeline
@@ -35,32 +35,26 @@ class GuidanceArgument:
         self._guiders = {name: value for name, value in vars(pipeline).items() if isinstance(value, BaseGuidance)}
         self._model_input_name = next((name for name in parameters if name.endswith("guidance_scale")), None)
 
-        self.name = next((name for name in ("true_cfg_scale", "guidance_scale") if name in parameters), None)
-        """The name of the argument, or None if the pipeline has none."""
         self._is_modular = isinstance(pipeline, ModularPipeline)
-        if self._is_modular:  # a `guidance_scale` of its blocks is an input of the model
-            self.name = None
-        self.exists = bool(self._guiders) or self.name == "true_cfg_scale"
+
+        # The `guidance_scale` of a modular pipeline's blocks is an input of the model.
+        names = () if self._is_modular else ("true_cfg_scale", "guidance_scale")
+        self.name = next((name for name in names if name in parameters), None)
+        """The name of the argument, or None if the pipeline has none."""
+        self.exists = _supports_guidance(pipeline, self.name, has_guider=bool(self._guiders))
         """Whether the pipeline supports classifier-free guidance."""
-        if self.name == "guidance_scale":
-            config = getattr(getattr(pipeline, "transformer", None), "config", {})
-            is_guidance_distilled = config.get("guidance_embeds")  # Flux Fill, Flux 2
-            self.exists = _probe_guidance(pipeline, 2.0, default=not is_guidance_distilled)
-        elif getattr(getattr(pipeline, "unet", None), "config", {}).get("time_cond_proj_dim"):
-            self.exists = False  # the blocks of SDXL disable the guider of an LCM
-
-        self._off_value = 1.0  # the value of the argument that means no guidance
-        if self.exists and self.name and _probe_guidance(pipeline, 1.0, default=False):
-            self._off_value = 0.0
-
+        is_guided_at_one = self.exists and self.name is not None and _probe_guidance(pipeline, 1.0, default=False)
+        self._off_value = 0.0 if is_guided_at_one else 1.0  # the value of the argument that means no guidance
         self.is_linear = all(_is_linear(guider) for guider in self._guiders.values())
         """False if a guider component rules out that guidance is u + g (c - u) in all steps."""
-        self.default = 1.0
+        self.default = self._get_default_scale(parameters)
         """The pipeline's default scale, as g."""
-        if self.exists:
-            guider_scales = [_get_scale(guider) for guider in self._guiders.values()]
-            default = parameters[self.name].default if self.name else guider_scales[0]
-            self.default = default + 1.0 - self._off_value
+
+    def _get_default_scale(self, parameters: Mapping[str, inspect.Parameter]) -> float:
+        if not self.exists:
+            return 1.0
+        default = parameters[self.name].default if self.name else _get_scale(next(iter(self._guiders.values())))
+        return default + 1.0 - self._off_value
 
     def check_scale(self, scale: float) -> None:
         """Check that the model supports a guidance scale.
@@ -137,7 +131,18 @@ def _is_linear(guider: BaseGuidance) -> bool:
     return type(guider) is ClassifierFreeGuidance and guider.config.start == 0 and guider.config.stop == 1
 
 
+def _supports_guidance(pipeline: DiffusionPipeline, argument: str | None, *, has_guider: bool) -> bool:
+    """Return whether a pipeline has classifier-free guidance, given the name of its argument for the scale."""
+    if argument == "guidance_scale":
+        config = getattr(getattr(pipeline, "transformer", None), "config", {})
+        is_guidance_distilled = config.get("guidance_embeds")  # Flux Fill, Flux 2
+        return _probe_guidance(pipeline, 2.0, default=not is_guidance_distilled)
+    if getattr(getattr(pipeline, "unet", None), "config", {}).get("time_cond_proj_dim"):
+        return False  # the blocks of SDXL disable the guider of an LCM
+    return has_guider or argument == "true_cfg_scale"
+
+
 def _probe_guidance(pipeline: DiffusionPipeline, scale: float, *, default: bool) -> bool:
-    """Set the pipeline's scale and return its `do_classifier_free_guidance`, or `default` if it has none."""
-    _compat.set_guidance_scale(pipeline, scale)
-    return getattr(pipeline, "do_classifier_free_guidance", default)
+    """Return the pipeline's `do_classifier_free_guidance` at a scale, or `default` if it has none."""
+    with _compat.use_guidance_scale(pipeline, scale):
+        return getattr(pipeline, "do_classifier_free_guidance", default)

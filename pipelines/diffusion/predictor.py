@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Literal
 
 import torch
 from diffusers.utils import BaseOutput
@@ -252,30 +253,33 @@ class Predictor:
 
         If they do not fit into memory, rows must run one by one as well.
         """
-        fits = True
-
-        def accepts(timesteps: torch.Tensor) -> bool:
-            nonlocal fits
-            try:
-                self._run_single_step(torch.cat([x_t, x_t]), timesteps, [prompt, prompt], 1.0)
-            except (RuntimeError, TypeError, ValueError, RaggedBatchError) as error:
-                fits = fits and not is_out_of_memory(error)  # other causes recur in the prediction
-                return False
+        with_two_timesteps = self._try_two_rows(x_t, torch.cat([t_B, t_B]), prompt)
+        if with_two_timesteps == "accepted":
+            return False
+        with_one_timestep = self._try_two_rows(x_t, t_B, prompt)
+        if "out of memory" in (with_two_timesteps, with_one_timestep):
+            logger.warning("out of memory with 2 predictions at once; training runs row by row")
             return True
+        if with_one_timestep == "rejected":  # for another reason, which recurs in the prediction
+            return False
+        logger.info("%s takes one timestep at a time: training runs row by row", type(self._pipeline).__name__)
+        return True
 
+    def _try_two_rows(
+        self, x_t: torch.Tensor, timesteps: torch.Tensor, prompt: Prompt
+    ) -> Literal["accepted", "rejected", "out of memory"]:
+        """Predict for two copies of a row, with one timestep for each or one for both."""
         # A resumed run measures in another step than an uninterrupted one, so this must not advance dropout.
         with (
             self._runner.pause_counting(),
             fork_global_rngs(self._runner.device),
             torch.compiler.set_stance("force_eager"),
         ):
-            needs_scalar = not accepts(torch.cat([t_B, t_B])) and accepts(t_B)
-        if not fits:
-            logger.warning("out of memory with 2 predictions at once; training runs row by row")
-            return True
-        if needs_scalar:
-            logger.info("%s takes one timestep at a time: training runs row by row", type(self._pipeline).__name__)
-        return needs_scalar
+            try:
+                self._run_single_step(torch.cat([x_t, x_t]), timesteps, [prompt, prompt], 1.0)
+            except (RuntimeError, TypeError, ValueError, RaggedBatchError) as error:
+                return "out of memory" if is_out_of_memory(error) else "rejected"
+        return "accepted"
 
     @torch.no_grad()
     def check_guidance(self, scale: float, x_t: torch.Tensor, t_B: torch.Tensor, prompt: Prompt) -> None:

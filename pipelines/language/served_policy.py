@@ -22,7 +22,8 @@ from raftdiff.core.types import Completion, Prompt, Sample, pad_rows
 from raftdiff.pipelines.lora.hashing import hash_lora_weights
 from raftdiff.pipelines.lora.lora import Lora
 from raftdiff.runtime.endpoint import Endpoint, NotFoundError
-from raftdiff.storage.files import publish_folder, remove
+from raftdiff.storage.files import remove
+from raftdiff.storage.manifests import publish_folder
 
 from .policy import LanguagePolicy
 from .served import NEUTRAL_SAMPLING_PARAMS, STOP_REASONS, CompletionClient

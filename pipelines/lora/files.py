@@ -10,7 +10,7 @@ from safetensors import SafetensorError, safe_open
 
 from raftdiff.core.errors import WeightsError
 from raftdiff.core.layout import RunPaths
-from raftdiff.storage.files import find_corruption
+from raftdiff.storage.manifests import check_manifest_if_any
 
 from .names import ALPHA, DORA_SCALE, MAGNITUDE
 
@@ -46,11 +46,12 @@ def find_lora_file(path: Path) -> Path:
             f"{path} belongs to a checkpoint, whose weights lack the scale of the LoRA; the LoRA of each round is in "
             f"{run_paths.rounds}"
         )
-    corruption = find_corruption(folder)
-    if corruption:
+    try:
+        check_manifest_if_any(folder)
+    except OSError as error:
         raise WeightsError(
-            f"{path} has changed since it was written: {corruption}; export it again, or `raftdiff resume` its run"
-        )
+            f"{path} has changed since it was written: {error}; export it again, or `raftdiff resume` its run"
+        ) from error
     files = list_weight_files(path)
     if len(files) == 1:
         return files[0]

@@ -20,7 +20,7 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.diffusion.families import FAMILIES, get_family
 from raftdiff.pipelines.pipeline_utils import get_denoiser
 from raftdiff.runtime.sharding import is_sharded
-from raftdiff.storage.files import write_safetensors
+from raftdiff.storage.safetensors_files import write_safetensors
 
 from .files import METADATA_PREFIX, cast_state
 from .names import ALPHA, BIAS, DORA_SCALE, LORA_A, LORA_B, MAGNITUDE, add_clip_prefix, list_layer_names

@@ -32,7 +32,7 @@ from raftdiff.pipelines.quantization import get_base_format, get_quantized_forma
 from raftdiff.runtime import _compat
 from raftdiff.runtime.patching import patch_attribute
 from raftdiff.runtime.sharding import is_sharded, swap_parameters
-from raftdiff.storage.files import write_safetensors
+from raftdiff.storage.safetensors_files import write_safetensors
 
 from .adapter import Adapter
 from .files import METADATA_PREFIX, SHARED_PREFIXES, cast_state, list_weight_files, read_header

@@ -21,7 +21,7 @@ from raftdiff.reward_models.preferences.votes import describe_vote_model, train_
 from raftdiff.runtime.distributed import broadcast
 from raftdiff.storage.cache import Cache
 from raftdiff.storage.cache_probes import open_verified
-from raftdiff.storage.files import read_meta, verify_manifest
+from raftdiff.storage.manifests import is_intact, read_meta
 
 from .rewards import bind_to_run, resolve_reward_class
 
@@ -74,7 +74,7 @@ def _find_or_fit(config: RunConfig, device: str, display: Display) -> VoteModel:
     meta = {"encoder": {"model": name}, "fingerprint": votes.fingerprint}
 
     def has_model(folder: Path) -> bool:
-        return not verify_manifest(folder) and meta.items() <= read_meta(folder).items()
+        return is_intact(folder) and meta.items() <= read_meta(folder).items()
 
     if has_model(config.paths.reward):
         return VoteModel(config.paths.reward, votes.fingerprint)

@@ -40,7 +40,8 @@ from raftdiff.reward_models.outputs import get_pixels, to_pil
 from raftdiff.reward_models.requirements import check_each_prompt_has_reward, describe_coverage
 from raftdiff.runtime.memory import list_modules
 from raftdiff.runtime.terminal import Console
-from raftdiff.storage.files import wrap_os_errors, write_file
+from raftdiff.storage.file_errors import wrap_os_errors
+from raftdiff.storage.files import write_file
 from raftdiff.verdict.validity import NON_FINITE_REASONS, check_finite
 from raftdiff.workflows.runs import resolve_run_folder
 from raftdiff.workflows.saved_run import SavedRun, open_run

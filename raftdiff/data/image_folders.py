@@ -14,7 +14,7 @@ from pathlib import Path, PurePath
 from typing import NamedTuple
 
 from raftdiff.core.errors import DataError, truncate
-from raftdiff.storage.files import wrap_read_errors
+from raftdiff.storage.file_errors import wrap_read_errors
 
 from .images import IMAGE_EXTENSIONS, open_image
 from .prompt_metadata import extract_prompt, parse_webui_prompt

@@ -13,7 +13,9 @@ from PIL import Image
 
 from raftdiff.core.errors import DataError, short_repr, truncate
 from raftdiff.core.types import InputImage, Prompt
-from raftdiff.storage.files import get_cache_path, wrap_read_errors, write_file
+from raftdiff.storage.cache_paths import get_cache_path
+from raftdiff.storage.file_errors import wrap_read_errors
+from raftdiff.storage.files import write_file
 from raftdiff.storage.images import read_image_bytes
 
 from .images import decode_image, read_image_size, to_tensor

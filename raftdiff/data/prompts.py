@@ -19,7 +19,8 @@ from raftdiff.core.errors import ConfigError, DataError, short_repr, truncate
 from raftdiff.core.registry import PROMPTS
 from raftdiff.core.suggestions import check_choice
 from raftdiff.core.types import Message, Prompt
-from raftdiff.storage.files import get_cache_path, write_file
+from raftdiff.storage.cache_paths import get_cache_path
+from raftdiff.storage.files import write_file
 
 from .conversations import build_text_prompt, has_messages, read_conversation_prompt
 from .input_images import parse_input_images

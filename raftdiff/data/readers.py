@@ -17,7 +17,7 @@ from pathlib import Path, PurePath, PurePosixPath
 from typing import TYPE_CHECKING
 
 from raftdiff.core.errors import DataError, truncate
-from raftdiff.storage.files import wrap_read_errors
+from raftdiff.storage.file_errors import wrap_read_errors
 
 from .rows import IMAGE_COLUMNS, ROW_BUFFER_SIZE, DataRow, LazyValue, validate_text
 

@@ -15,7 +15,8 @@ from PIL import Image, ImageOps
 from raftdiff.config.schema import ReferencesConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.references import ReferenceImage, ReferenceSet
-from raftdiff.storage.files import describe_file, wrap_read_errors
+from raftdiff.storage.cache_paths import describe_file
+from raftdiff.storage.file_errors import wrap_read_errors
 
 from .captions import TrainingData, assign_concepts
 from .image_folders import (

@@ -17,7 +17,7 @@ from typing import Literal
 from raftdiff.config.schema import DataColumn
 from raftdiff.core.errors import DataError, short_repr, truncate
 from raftdiff.core.fields import convert_numeric
-from raftdiff.storage.files import wrap_read_errors
+from raftdiff.storage.file_errors import wrap_read_errors
 
 from .images import IMAGE_EXTENSIONS
 from .webui_syntax import strip_webui_syntax

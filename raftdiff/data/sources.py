@@ -14,7 +14,7 @@ from pathlib import Path
 from raftdiff.config.schema import DataConfig
 from raftdiff.core.commands import format_pip_install
 from raftdiff.core.errors import DataError, MissingExtraError, truncate
-from raftdiff.storage.files import wrap_read_errors
+from raftdiff.storage.file_errors import wrap_read_errors
 
 from . import image_folders
 from .captions import TrainingData

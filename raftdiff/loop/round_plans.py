@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from raftdiff.core.errors import DataError
 from raftdiff.core.reward_history import RewardHistory
 from raftdiff.core.types import Phase, Prompt, RoundReport
-from raftdiff.storage.files import RESTORE_HINT
+from raftdiff.storage.file_errors import RESTORE_HINT
 
 from . import early_stopping, time_limit
 from .generation import list_stored_jobs, make_round_jobs

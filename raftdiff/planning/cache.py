@@ -26,7 +26,8 @@ from raftdiff.core.registry import MODELS, REWARDS
 from raftdiff.core.reward import ModelSize, Reward
 from raftdiff.runtime.downloads import find_cached_model_index
 from raftdiff.runtime.xformers_setup import check_xformers_import
-from raftdiff.storage.files import get_cache_path, write_file
+from raftdiff.storage.cache_paths import get_cache_path
+from raftdiff.storage.files import write_file
 
 from .profile import ModelProfile, ProfileSettings
 

@@ -15,7 +15,7 @@ from PIL import Image, ImageOps
 from raftdiff.core.types import Prompt, Sample, SampleLocation
 from raftdiff.data.images import to_tensor
 from raftdiff.data.input_images import list_input_images, open_input_image
-from raftdiff.storage.files import describe_file
+from raftdiff.storage.cache_paths import describe_file
 from raftdiff.storage.sample_shards import read_tensors
 
 SMALL_SIDE = 128  # images up to this size are embedded as PNG and upscaled without smoothing

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Any
 
+from .patching import patch_attribute
+
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
@@ -159,9 +161,9 @@ def has_offload_hooks(pipeline: DiffusionPipeline) -> bool:
     return bool(getattr(pipeline, "_all_hooks", None))
 
 
-def set_guidance_scale(pipeline: DiffusionPipeline, scale: float) -> None:
-    """Set the scale that `do_classifier_free_guidance` reads in most pipelines. Each call overwrites it."""
-    pipeline._guidance_scale = scale
+def use_guidance_scale(pipeline: DiffusionPipeline, scale: float) -> AbstractContextManager[None]:
+    """Return a context manager that sets the scale that `do_classifier_free_guidance` reads in most pipelines."""
+    return patch_attribute(pipeline, "_guidance_scale", scale)
 
 
 def list_diffusers_hooks(module: torch.nn.Module) -> list[str]:

@@ -14,7 +14,7 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.suggestions import suggest_name
 from raftdiff.core.types import Prompt
 from raftdiff.data.input_images import store_input_image
-from raftdiff.storage.files import get_cache_path
+from raftdiff.storage.cache_paths import get_cache_path
 
 from .captions import (
     BACKGROUNDS,

@@ -7,7 +7,9 @@ import pydantic
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import BlindTest
 
-from .files import MANIFEST, read_file, remove, sha256, write_file
+from .checksums import sha256
+from .files import read_file, remove, write_file
+from .manifests import MANIFEST
 
 
 class _Record(pydantic.BaseModel):

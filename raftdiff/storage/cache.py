@@ -15,7 +15,8 @@ from pathlib import Path
 
 from filelock import BaseFileLock, FileLock, lock_descriptor
 
-from .files import folder_size, remove, wrap_os_errors, write_file
+from .file_errors import wrap_os_errors
+from .files import folder_size, remove, write_file
 from .lock import is_locked
 
 DESCRIPTION_FILE = "about"

@@ -19,7 +19,10 @@ from safetensors.torch import load_file
 from raftdiff.core.errors import ResumeError, truncate
 from raftdiff.core.types import JsonObject
 
-from .files import RESTORE_HINT, publish_folder, read_meta, remove, verify_manifest, write_safetensors
+from .file_errors import RESTORE_HINT
+from .files import remove
+from .manifests import check_manifest, is_intact, publish_folder, read_meta
+from .safetensors_files import write_safetensors
 
 _CHECKPOINT_NAME = re.compile(r"round-(\d{4,})-step-(\d{5,})")
 
@@ -159,9 +162,10 @@ class CheckpointManager:
         """
         skipped: list[str] = []
         for round, step in reversed(self._list_saved()):
-            reason = verify_manifest(self.path(round, step))
-            if reason is not None:
-                skipped.append(f"{self.path(round, step)} is skipped: {reason}")
+            try:
+                check_manifest(self.path(round, step))
+            except OSError as error:
+                skipped.append(f"{self.path(round, step)} is skipped: {error}")
                 continue
             checkpoint = self._open(round, step)
             if not (skip_provisional and checkpoint.is_provisional):
@@ -173,7 +177,7 @@ class CheckpointManager:
         for round, step in self._list_saved()[-1:]:
             with suppress(OSError):  # `load_latest` reports a corrupt manifest
                 checkpoint = self._open(round, step)
-                if checkpoint.is_provisional and verify_manifest(checkpoint.folder) is None:
+                if checkpoint.is_provisional and is_intact(checkpoint.folder):
                     return checkpoint
         return None
 
@@ -187,9 +191,10 @@ class CheckpointManager:
         if round not in saved_rounds:
             rounds = ", ".join(map(str, saved_rounds)) or "none"
             raise ResumeError(f"{self.folder} has no checkpoint of round {round} (it has: {rounds}); {RESTORE_HINT}")
-        reason = verify_manifest(self.path(round))
-        if reason is not None:
-            raise ResumeError(f"{self.path(round)} is needed and cannot be used: {reason}; {RESTORE_HINT}")
+        try:
+            check_manifest(self.path(round))
+        except OSError as error:
+            raise ResumeError(f"{self.path(round)} is needed and cannot be used: {error}; {RESTORE_HINT}") from error
         return self._open(round, 0)
 
     def _open(self, round: int, step: int) -> Checkpoint:

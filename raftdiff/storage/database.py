@@ -9,7 +9,8 @@ from pathlib import Path
 
 from raftdiff.core.errors import StorageError
 
-from .files import make_folder, wrap_os_errors
+from .file_errors import wrap_os_errors
+from .files import make_folder
 
 
 class Database:

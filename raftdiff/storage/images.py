@@ -13,7 +13,7 @@ from PIL.PngImagePlugin import PngImageFile, putchunk
 
 from raftdiff.core.types import InputImage
 
-from .files import wrap_read_errors
+from .file_errors import wrap_read_errors
 
 PNG_SIGNATURE = b"\x89PNG\r\n\x1a\n"
 UP_FILTER = 2  # a row is stored as its difference from the row above

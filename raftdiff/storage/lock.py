@@ -17,7 +17,8 @@ from raftdiff.config.run_commands import format_resume
 from raftdiff.core.errors import DISK_FULL_ERRNOS, RunLockedError, StorageError
 from raftdiff.core.layout import RunPaths
 
-from .files import make_folder, make_write_error
+from .file_errors import make_write_error
+from .files import make_folder
 
 ACQUIRE_TIMEOUT_S = 0.5  # `is_locked` holds the lock for a moment
 _probing = Lock()

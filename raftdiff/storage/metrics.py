@@ -18,7 +18,9 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import FinalPart, PairedEvaluation, RoundReport, StageCost
 
 from .checkpoints import CheckpointManager
-from .files import CHECKSUM_PLACEHOLDER, MANIFEST, add_checksum, read_file, read_meta, read_verified, remove, write_file
+from .checksums import CHECKSUM_PLACEHOLDER, add_checksum, read_verified
+from .files import read_file, remove, write_file
+from .manifests import MANIFEST, read_meta
 
 
 def append_metrics(path: Path, report: RoundReport) -> None:
@@ -122,7 +124,7 @@ def is_finished(run_folder: Path) -> bool:
     """
     try:
         rounds = read_meta(RunPaths(run_folder).lora)["rounds"]
-    except (OSError, KeyError):  # `verify_manifest` reports a corrupt manifest when the LoRA is used
+    except (OSError, KeyError):  # `check_manifest, is_intact` reports a corrupt manifest when the LoRA is used
         return (RunPaths(run_folder).lora / MANIFEST).exists()
     return all(report.round <= rounds for report in read_metrics(RunPaths(run_folder).metrics))
 

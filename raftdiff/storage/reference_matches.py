@@ -13,7 +13,8 @@ from PIL import Image
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.references import ReferenceMatch
 
-from .files import CHECKSUM_PLACEHOLDER, add_checksum, read_verified, write_file
+from .checksums import CHECKSUM_PLACEHOLDER, add_checksum, read_verified
+from .files import write_file
 
 THUMBNAIL_SIDE = 256
 

@@ -30,7 +30,8 @@ from raftdiff.core.types import (
     Trajectory,
 )
 
-from .files import CHECKSUM_PLACEHOLDER, RESTORE_HINT
+from .checksums import CHECKSUM_PLACEHOLDER
+from .file_errors import RESTORE_HINT
 from .images import from_png, to_png
 
 INDEX_SCHEMA = pa.schema(

@@ -24,16 +24,9 @@ from raftdiff.core.errors import DataError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Example, JsonObject, Sample
 
-from .files import (
-    CHECKSUM_PLACEHOLDER,
-    RESTORE_HINT,
-    add_checksum,
-    read_file,
-    read_verified,
-    remove,
-    wrap_read_errors,
-    write_file,
-)
+from .checksums import CHECKSUM_PLACEHOLDER, add_checksum, read_verified
+from .file_errors import RESTORE_HINT, wrap_read_errors
+from .files import read_file, remove, write_file
 from .images import read_image_bytes
 from .sample_shards import extract_rows, list_shard, read_tensors, to_arrow
 

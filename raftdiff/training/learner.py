@@ -23,7 +23,7 @@ from raftdiff.functional.selection import find_tied_prompts
 from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.distributed import all_reduce_mean
 from raftdiff.runtime.torch_state import default_torch_state
-from raftdiff.storage.files import publish_safetensors, write_safetensors
+from raftdiff.storage.safetensors_files import publish_safetensors, write_safetensors
 
 from .agreement import choose_pairs, measure_agreement
 from .drift import DriftProbe, choose_probe_samples, make_probe, make_probe_batcher

@@ -6,8 +6,9 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import BlindTest
 from raftdiff.reporting.model_card import MODEL_CARD_FILE, replace_verdict
 from raftdiff.storage.blind_votes import read_blind_test, write_blind_test
-from raftdiff.storage.files import read_file, read_meta, replace_published_file
+from raftdiff.storage.files import read_file
 from raftdiff.storage.lock import RunLock, is_locked
+from raftdiff.storage.manifests import read_meta, replace_published_file
 
 from .report import rewrite_report
 

@@ -33,7 +33,7 @@ from raftdiff.runtime.sharding import is_sharded
 from raftdiff.runtime.torch_state import default_torch_state
 from raftdiff.storage.blind_votes import read_blind_test
 from raftdiff.storage.checkpoints import CheckpointManager
-from raftdiff.storage.files import verify_manifest
+from raftdiff.storage.manifests import is_intact
 from raftdiff.storage.metrics import is_finished, read_finished_reports
 from raftdiff.verdict.choice import correct_for_choice
 from raftdiff.verdict.history import History
@@ -394,7 +394,7 @@ def _load_adapter(saved: SavedRun, run: Run, round: int, strength: float) -> Non
 
     policy = cast("PipelinePolicy", run.policy)
     check_same_examples(run)
-    if verify_manifest(run.config.paths.initial_lora):  # the copy is corrupt, or the run is from 0.5.0
+    if not is_intact(run.config.paths.initial_lora):  # the copy is corrupt, or the run is from 0.5.0
         check_same_initial_lora(run)
     if not is_sharded(policy.denoiser):
         with run.offloading, policy.adapter.disabled():

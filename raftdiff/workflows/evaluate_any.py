@@ -43,7 +43,7 @@ from raftdiff.runtime.batches import explain_out_of_memory
 from raftdiff.runtime.checks import CheckLog
 from raftdiff.runtime.distributed import detect_lost_peers, shared_temporary_directory
 from raftdiff.runtime.interrupts import handle_stop_signals
-from raftdiff.storage.files import wrap_os_errors
+from raftdiff.storage.file_errors import wrap_os_errors
 from raftdiff.training.drift import make_probe_batcher
 from raftdiff.verdict.history import History
 from raftdiff.verdict.verdict import Verdict, judge_model

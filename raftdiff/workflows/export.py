@@ -42,17 +42,11 @@ from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.memory import list_modules
 from raftdiff.runtime.precision import DTYPES
 from raftdiff.runtime.torch_state import default_torch_state
-from raftdiff.storage.files import (
-    MANIFEST,
-    publish_folder,
-    publish_safetensors,
-    read_meta,
-    sort_header,
-    verify_manifest,
-    wrap_os_errors,
-    write_file,
-)
+from raftdiff.storage.file_errors import wrap_os_errors
+from raftdiff.storage.files import write_file
+from raftdiff.storage.manifests import MANIFEST, is_intact, publish_folder, read_meta
 from raftdiff.storage.metrics import read_finished_reports
+from raftdiff.storage.safetensors_files import publish_safetensors, sort_header
 from raftdiff.storage.samples import open_evaluation_store
 
 from .runs import RunLike, resolve_run_config
@@ -409,7 +403,7 @@ def _check_output_folder(target: Path) -> None:
     """Raise ConfigError if writing `target` would replace anything but an earlier export."""
     if not target.exists():
         return
-    if verify_manifest(target):
+    if not is_intact(target):
         raise ConfigError(f"output {target} exists and is not an export; give a new folder")
     # The LoRA and the checkpoints of a run have valid manifests too.
     resolved = target.resolve()

@@ -38,7 +38,8 @@ from raftdiff.reward_models.judges.judge import Judge, PairJudgment, Usage, buil
 from raftdiff.runtime.endpoint import strip_credentials
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.torch_state import default_torch_state
-from raftdiff.storage.files import check_writable, read_file, write_file
+from raftdiff.storage.file_errors import check_writable
+from raftdiff.storage.files import read_file, write_file
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.sample_shards import read_tensors
 from raftdiff.storage.samples import SampleStore, read_shards, write_table

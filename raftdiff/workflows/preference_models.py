@@ -40,7 +40,8 @@ from raftdiff.reward_models.preferences.training import (
 )
 from raftdiff.runtime.hub_kernels import block_hub_kernels
 from raftdiff.runtime.torch_state import default_torch_state
-from raftdiff.storage.files import check_writable, write_file
+from raftdiff.storage.file_errors import check_writable
+from raftdiff.storage.files import write_file
 
 from .feedback import FeedbackStore
 from .runs import RunLike, resolve_run_config, resolve_run_folder

@@ -15,7 +15,7 @@ from raftdiff.config.run_commands import format_resume
 from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RunConfig
 from raftdiff.core.commands import format_command
 from raftdiff.core.errors import ConfigError, ResumeError, WeightsError
-from raftdiff.storage.files import verify_manifest
+from raftdiff.storage.manifests import check_manifest
 from raftdiff.storage.metrics import is_finished, read_finished_reports
 from raftdiff.verdict.verdict import compute_run_verdict
 
@@ -63,16 +63,20 @@ class SavedRun:
         """
         if self.round is not None:
             lora = self.config.paths.round_lora(self.find_round())
-            if reason := verify_manifest(lora):
+            try:
+                check_manifest(lora)
+            except OSError as error:
                 saved = self.config.paths.list_saved_rounds()
                 others = ", ".join(str(round) for round in saved if round != self.round) or "none"
-                raise WeightsError(f"{lora} has no LoRA: {reason}; choose another round (saved: {others})")
+                raise WeightsError(f"{lora} has no LoRA: {error}; choose another round (saved: {others})") from error
             return lora
         lora = self.config.paths.lora
-        if reason := verify_manifest(lora):
+        try:
+            check_manifest(lora)
+        except OSError as error:
             raise WeightsError(
-                f"{lora} has no finished LoRA: {reason}; `{self._resume_command}` writes it, or choose a --round"
-            )
+                f"{lora} has no finished LoRA: {error}; `{self._resume_command}` writes it, or choose a --round"
+            ) from error
         if not is_finished(self.config.folder):
             logger.warning("%s is from before the latest rounds; `%s` updates it", lora, self._resume_command)
         return lora

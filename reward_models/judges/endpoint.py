@@ -23,8 +23,8 @@ from raftdiff.core.types import Json
 from raftdiff.data.images import to_tensor
 from raftdiff.runtime.chat_completions import DISABLE_THINKING, read_chat_reply
 from raftdiff.runtime.endpoint import Endpoint, RejectedProbeError, RequestError
+from raftdiff.storage.cache_paths import get_cache_path
 from raftdiff.storage.database import Database
-from raftdiff.storage.files import get_cache_path
 from raftdiff.storage.images import to_png
 
 from .judge import Answer, ModelJudge, Question, Usage

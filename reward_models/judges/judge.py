@@ -269,8 +269,9 @@ def build_grade_question(sample: Sample, principle: Principle) -> Question:
     """
     noun = _get_sample_noun(principle)
     instruction = (
-        f"How much does the {noun} have of this: {principle.wording}? Judge this alone, however good or bad the {noun}"
-        " is otherwise. Answer with one digit, from 1 for nothing of it to 9 for as much as can be, and nothing else."
+        f"To what degree does the {noun} have this quality: {principle.wording}? Judge only this quality, however good"
+        f" or bad the {noun} is otherwise. Answer with a single digit from 1 (not at all) to 9 (extremely), and nothing"
+        " else."
     )
     return _build_question({f"The {noun}": sample}, principle, instruction, GRADES)
 

@@ -24,7 +24,7 @@ from raftdiff.reward_models.encoders import load_clip_encoder, load_image_encode
 from raftdiff.reward_models.encoders.models import ClipEncoder, ContentStyleEncoder, ImageEncoder, is_dinov2
 from raftdiff.reward_models.encoders.sizes import list_encoder_sizes
 from raftdiff.reward_models.text.reward_model import RewardModel
-from raftdiff.storage.files import read_meta, verify_manifest
+from raftdiff.storage.manifests import check_manifest, read_meta
 from raftdiff.storage.sample_shards import read_tensors
 
 HEAD_FILE = "head.safetensors"
@@ -221,11 +221,12 @@ def read_preference_meta(folder: Path) -> dict[str, Json]:
     Raises:
         WeightsError: the folder has no preference model, or the model is corrupt.
     """
-    invalid_reason = verify_manifest(folder)
-    if invalid_reason:
+    try:
+        check_manifest(folder)
+    except OSError as error:
         raise WeightsError(
-            f"{folder} is not a preference model: {invalid_reason}; `raftdiff preference train` creates one"
-        )
+            f"{folder} is not a preference model: {error}; `raftdiff preference train` creates one"
+        ) from error
     meta = read_meta(folder)
     if "principle" not in meta or "scale" not in meta:
         raise WeightsError(f"{folder} is not a preference model: its manifest names no principle")

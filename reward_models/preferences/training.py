@@ -26,7 +26,7 @@ from raftdiff.reward_models.pretrained import load_pretrained, load_tokenizer, p
 from raftdiff.reward_models.scoring import make_batcher
 from raftdiff.reward_models.text.reward_model import RewardModel
 from raftdiff.runtime.batches import AdaptiveBatcher
-from raftdiff.storage.files import publish_folder
+from raftdiff.storage.manifests import publish_folder
 
 from .config import PreferenceTrainingConfig
 from .reward import HEAD_FILE, PreferenceHead, ScoreFn, compute_features

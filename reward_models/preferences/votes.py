@@ -16,7 +16,7 @@ from raftdiff.core.errors import DataError
 from raftdiff.core.types import Json
 from raftdiff.functional.preferences import fit_linear_preference
 from raftdiff.principles import Principle
-from raftdiff.storage.files import publish_folder
+from raftdiff.storage.manifests import publish_folder
 
 from .reward import HEAD_FILE, PreferenceHead, read_preference_meta
 

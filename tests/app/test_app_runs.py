@@ -37,8 +37,9 @@ from raftdiff.data.references import describe_references, load_references
 from raftdiff.reporting.charts import build_round_curves
 from raftdiff.reporting.display import PROGRESS_FILE_ENV, REFRESH_INTERVAL_S, create_display
 from raftdiff.storage.blind_votes import read_blind_test
-from raftdiff.storage.files import MANIFEST, publish_folder, verify_manifest, write_file
+from raftdiff.storage.files import write_file
 from raftdiff.storage.lock import RunLock
+from raftdiff.storage.manifests import MANIFEST, is_intact, publish_folder
 from raftdiff.storage.metrics import append_metrics, read_metrics
 from raftdiff.storage.samples import SampleStore
 from raftdiff.workflows.evaluate import evaluate_lora
@@ -112,7 +113,7 @@ def test_blind_votes_decide_the_verdict_everywhere_until_undone(tab, arena):
     modified = paths.lora.stat().st_mtime_ns
     save_blind_test(arena)
     assert find_score() == [True, True, True]
-    assert verify_manifest(paths.lora) is None
+    assert is_intact(paths.lora)
     assert paths.lora.stat().st_mtime_ns == modified
     assert evaluate_lora(paths.folder).verdict.kind == "healthy"
     assert score not in evaluate_lora(paths.folder, strength=0.5).verdict.message

@@ -16,7 +16,7 @@ from raftdiff.core.errors import SamplingError
 from raftdiff.core.types import NON_FINITE_LATENTS, Prompt, Sample
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.storage.checkpoints import CheckpointManager
-from raftdiff.storage.files import read_meta
+from raftdiff.storage.manifests import read_meta
 from raftdiff.verdict.validity import check_finite
 from support.cli import run_cli, run_cli_failing
 from support.tiny_runs import (

@@ -43,8 +43,8 @@ from raftdiff.runtime import interrupts
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage import checkpoints as checkpoint
 from raftdiff.storage.checkpoints import CheckpointManager
-from raftdiff.storage.files import read_meta, verify_manifest
 from raftdiff.storage.lock import RunLock
+from raftdiff.storage.manifests import is_intact, read_meta
 from raftdiff.storage.metrics import read_finished_reports, read_metrics
 from raftdiff.storage.samples import SampleStore
 from raftdiff.workflows.report import rewrite_report
@@ -148,7 +148,7 @@ class UnreadableExportPolicy(ThreeWeights):
 def test_failed_export_check_keeps_lora_and_reports_it(tmp_path, reference_adapter):
     display = RecordingDisplay()
     result = run_to_end(make_tiny_config(tmp_path), policy=UnreadableExportPolicy(), display=display)
-    assert read_exported_adapter(result.folder) == reference_adapter and verify_manifest(result.lora_path) is None
+    assert read_exported_adapter(result.folder) == reference_adapter and is_intact(result.lora_path)
     [note] = result.notes
     assert f"{result.lora_path} is kept, but loaded again it does not reproduce" in note and "14.0% off" in note
     assert f"`raftdiff resume {result.folder}` writes it again" in note

@@ -41,7 +41,7 @@ from raftdiff.pipelines.lora.apply import load_lora
 from raftdiff.pipelines.lora.files import read_header
 from raftdiff.pipelines.lora.lora import list_adapters
 from raftdiff.pipelines.pipeline_utils import check_weights_for_training
-from raftdiff.storage.files import publish_folder
+from raftdiff.storage.manifests import publish_folder
 from raftdiff.training.learner import Learner
 from support import tiny_models
 from support.algorithms import make_learner, make_raft

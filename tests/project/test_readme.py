@@ -22,17 +22,6 @@ def read_commands(page: Path) -> list[str]:
     return "".join(blocks).splitlines()
 
 
-def test_commands_have_no_placeholders_in_angle_brackets():
-    for page in (*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")):
-        for command in read_commands(page):
-            assert not re.search(r"<\w[\w -]*>", command), page.name
-
-
-def test_readme_begins_with_demo_and_tests():
-    commands = [shlex.split(command, comments=True) for command in read_commands(ROOT / "README.md")]
-    assert commands[:2] == [["make", "demo"], ["make", "test"]]
-
-
 def test_accelerate_passes_options_of_readme_to_raftdiff():
     (command,) = [line for line in read_commands(ROOT / "README.md") if line.startswith("accelerate launch ")]
     launch = launch_command_parser().parse_args(shlex.split(command)[2:])

@@ -23,16 +23,11 @@ from raftdiff.core.errors import ConfigError, ResumeError, RunLockedError, Stora
 from raftdiff.runtime.optimizer import get_optimizer_tensors, load_optimizer_tensors
 from raftdiff.storage import files
 from raftdiff.storage.checkpoints import CheckpointManager
-from raftdiff.storage.files import (
-    check_writable,
-    clean_staging,
-    publish_folder,
-    read_meta,
-    remove,
-    verify_manifest,
-    write_file,
-)
+from raftdiff.storage.file_errors import check_writable
+from raftdiff.storage.files import clean_staging, remove, write_file
 from raftdiff.storage.lock import RunLock
+from raftdiff.storage.manifests import check_manifest, is_intact, publish_folder, read_meta
+from raftdiff.storage.safetensors_files import sort_header, write_safetensors
 from support.disk import limit_file_size
 from support.processes import hold_in_subprocess
 from support.tiny_runs import run_forked
@@ -101,7 +96,7 @@ def test_published_folder_verifies_and_keeps_its_meta(tmp_path):
         (staging / "sub").mkdir()
         (staging / "sub" / "x.bin").write_bytes(b"123")
         assert not target.exists()
-    assert verify_manifest(target) is None
+    assert is_intact(target)
     assert read_meta(target) == {"step": 7, "name": "r\u00e9"}
     manifest = json.loads((target / "manifest.json").read_text())
     assert manifest["files"] == {"sub/x.bin": "a665a45920422f9d417e4867efdc4fb8a04a1f3fff1fa07e998e86f7f7a27ae3"}
@@ -129,7 +124,7 @@ def test_publish_replaces_existing_folder(tmp_path, monkeypatch, exchange):
     for content in (b"old", b"new"):
         with publish_folder(target) as staging:
             (staging / "x").write_bytes(content)
-    assert verify_manifest(target) is None
+    assert is_intact(target)
     assert (target / "x").read_bytes() == b"new"
     assert list_names(tmp_path) == ["lora"]
 
@@ -145,7 +140,7 @@ def test_verify_ignores_unrelated_files(tmp_path):
     with publish_folder(tmp_path / "lora") as staging:
         (staging / "x").write_bytes(b"1")
     (tmp_path / "lora" / ".DS_Store").write_bytes(b"?")
-    assert verify_manifest(tmp_path / "lora") is None
+    assert is_intact(tmp_path / "lora")
 
 
 def test_checksum_detects_any_corrupt_bit(tmp_path):
@@ -157,9 +152,10 @@ def test_checksum_detects_any_corrupt_bit(tmp_path):
             corrupted = bytearray(whole)
             corrupted[bit // 8] ^= 1 << bit % 8
             path.write_bytes(corrupted)
-            assert f"{path.name} is corrupt" in (verify_manifest(tmp_path / "f") or ""), bit
+            with pytest.raises(OSError, match=f"{path.name} is corrupt"):
+                check_manifest(tmp_path / "f")
         path.write_bytes(whole)
-    assert verify_manifest(tmp_path / "f") is None
+    assert is_intact(tmp_path / "f")
 
 
 @pytest.mark.parametrize(
@@ -179,7 +175,8 @@ def test_verify_gives_reason(tmp_path, corrupt, reason):
     with publish_folder(tmp_path / "f") as staging:
         (staging / "x").write_bytes(b"123")
     corrupt(tmp_path / "f")
-    assert verify_manifest(tmp_path / "f") == reason
+    with pytest.raises(OSError, match=reason):
+        check_manifest(tmp_path / "f")
 
 
 def test_clean_staging_removes_only_stale_entries(tmp_path):
@@ -261,7 +258,7 @@ def test_tensor_files_have_default_permissions(tmp_path):
 def test_published_weights_of_other_libraries_have_default_permissions(tmp_path):
     previous_umask = os.umask(0o027)
     try:
-        with files.publish_folder(tmp_path / "model") as staging:
+        with publish_folder(tmp_path / "model") as staging:
             (staging / "unet").mkdir()
             save_file({"weight": torch.zeros(1)}, staging / "unet" / "model.safetensors")
     finally:
@@ -272,8 +269,8 @@ def test_published_weights_of_other_libraries_have_default_permissions(tmp_path)
 def test_sorting_header_keeps_metadata_and_tensors(tmp_path):
     path = tmp_path / "a.safetensors"
     metadata = {"prompt": 'un café "noir"\n', "base": "猫"}
-    files.write_safetensors(path, {"weight": torch.arange(3.0)}, metadata)
-    files.sort_header(path)
+    write_safetensors(path, {"weight": torch.arange(3.0)}, metadata)
+    sort_header(path)
     with safe_open(path, "pt") as file:
         assert file.metadata() == metadata
         assert file.get_tensor("weight").tolist() == [0.0, 1.0, 2.0]

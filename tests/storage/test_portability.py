@@ -16,8 +16,9 @@ from raftdiff.config.schema import check_folder_name
 from raftdiff.core.errors import ConfigError, RunLockedError, StorageError
 from raftdiff.storage import files
 from raftdiff.storage.cache import Cache
-from raftdiff.storage.files import publish_folder, restore_replaced_folders, write_file
+from raftdiff.storage.files import restore_replaced_folders, write_file
 from raftdiff.storage.lock import RunLock, is_locked
+from raftdiff.storage.manifests import publish_folder
 
 HOLD = """
 import os, pathlib, sys, time

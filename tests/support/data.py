@@ -12,7 +12,7 @@ from PIL import Image
 from raftdiff.config.schema import DataConfig
 from raftdiff.core.types import Evaluation, Interval, Prompt, RoundReport, Sample, StageCost
 from raftdiff.data.user_data import read_folder
-from raftdiff.storage.files import get_cache_path
+from raftdiff.storage.cache_paths import get_cache_path
 
 
 def make_samples(count: int, invalid: tuple[int, ...] = ()) -> list[Sample]:

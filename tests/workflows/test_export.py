@@ -29,7 +29,7 @@ from raftdiff.pipelines.lora.apply import load_lora, remove_policy_lora
 from raftdiff.pipelines.lora.files import read_header
 from raftdiff.pipelines.lora.read import read_lora
 from raftdiff.reporting.model_card import PATH_PLACEHOLDER
-from raftdiff.storage.files import verify_manifest
+from raftdiff.storage.manifests import is_intact
 from raftdiff.workflows.export import export_lora, push_to_hub
 from support.families import CALLS, PROMPTS, SEEDS, generate_reference, make_pipeline, perturb_adapter
 from support.rounding import assert_different, assert_same
@@ -319,7 +319,7 @@ def test_command_writes_matching_kohya_file(run_folder, capsys):
 
 def test_command_writes_half_precision_folder_with_model_card(run_folder, tmp_path: Path):
     assert main(["export", str(run_folder), "--dtype", "bf16", "--output", str(tmp_path / "half")]) == 0
-    assert verify_manifest(tmp_path / "half") is None
+    assert is_intact(tmp_path / "half")
     assert {t.dtype for t in load_file(tmp_path / "half" / ADAPTER_FILE).values()} == {torch.bfloat16}
     for name in ("README.md", "before-after.webp"):
         assert (tmp_path / "half" / name).read_bytes() == (run_folder / "lora" / name).read_bytes()
@@ -327,7 +327,7 @@ def test_command_writes_half_precision_folder_with_model_card(run_folder, tmp_pa
 
 def test_merged_pipeline_is_written(run_folder, tmp_path: Path):
     assert main(["export", str(run_folder), "--merged", "--output", str(tmp_path / "whole")]) == 0
-    assert verify_manifest(tmp_path / "whole") is None
+    assert is_intact(tmp_path / "whole")
     one, merged = make_tiny_pipeline(), StableDiffusionPipeline.from_pretrained(tmp_path / "whole")
     one.load_lora_weights(run_folder / "lora")
     torch.testing.assert_close(

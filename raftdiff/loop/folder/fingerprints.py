@@ -25,7 +25,8 @@ from raftdiff.loop.run import Run, RunContext
 from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.checks import Check, report_check
 from raftdiff.runtime.distributed import all_gather, broadcast
-from raftdiff.storage.files import CHECKSUM_PLACEHOLDER, add_checksum, read_verified, write_file
+from raftdiff.storage.checksums import CHECKSUM_PLACEHOLDER, add_checksum, read_verified
+from raftdiff.storage.files import write_file
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.verdict.evaluation import count_samples
 

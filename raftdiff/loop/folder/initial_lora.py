@@ -8,7 +8,8 @@ from pathlib import Path
 
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.layout import RunPaths
-from raftdiff.storage.files import publish_folder, sha256, verify_manifest
+from raftdiff.storage.checksums import sha256
+from raftdiff.storage.manifests import is_intact, publish_folder
 
 logger = logging.getLogger(__name__)
 
@@ -18,7 +19,7 @@ PEFT_CONFIG = "adapter_config.json"  # has the scale of the weights beside it
 def keep_initial_lora(config: RunConfig) -> None:
     """Copy `adapter.init_from` to the run folder, unless it is there already."""
     copy = config.paths.initial_lora
-    if config.adapter.init_from and verify_manifest(copy):
+    if config.adapter.init_from and not is_intact(copy):
         with publish_folder(copy) as staging:
             for file in _list_lora_files(Path(config.adapter.init_from)):
                 shutil.copyfile(file, staging / file.name)
@@ -28,7 +29,7 @@ def restore_initial_lora(config: RunConfig) -> RunConfig:
     """Point `adapter.init_from` of a saved run to the run's copy, if the source has changed or is gone."""
     source = config.adapter.init_from
     copy = config.paths.initial_lora
-    if not source or verify_manifest(copy) or _hash_lora(Path(source)) == _hash_lora(copy):
+    if not source or not is_intact(copy) or _hash_lora(Path(source)) == _hash_lora(copy):
         return config
     logger.warning("%s is no longer the LoRA that the run started from; using the copy in %s", source, copy)
     return config.model_copy(update={"adapter": config.adapter.model_copy(update={"init_from": str(copy)})})

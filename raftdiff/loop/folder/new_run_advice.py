@@ -23,7 +23,7 @@ from raftdiff.core.errors import (
 )
 from raftdiff.core.layout import RunPaths
 from raftdiff.loop.run import Run
-from raftdiff.storage.files import read_meta, verify_manifest
+from raftdiff.storage.manifests import is_intact, read_meta
 from raftdiff.storage.metrics import is_finished
 
 SHAPE_SETTINGS = {"method", "rank", "targets", "text_encoders"}  # of `adapter`; `init_from` cannot change them
@@ -115,7 +115,7 @@ def _find_saved_lora(paths: RunPaths) -> Path | None:
     """Return the exported or else the newest LoRA that is intact."""
     candidates = [paths.lora] if is_finished(paths.folder) else []
     candidates += [paths.round_lora(round) for round in reversed(paths.list_saved_rounds())]
-    return next((path for path in candidates if not verify_manifest(path)), None)
+    return next((path for path in candidates if is_intact(path)), None)
 
 
 def _find_lora_to_continue(run: Run) -> Path | None:

@@ -31,8 +31,10 @@ from raftdiff.reporting.sidecars import remove_sidecars, write_sidecars
 from raftdiff.reporting.tracking import Tracker
 from raftdiff.runtime.batches import group_indices
 from raftdiff.runtime.cost_tracker import count_training_passes
-from raftdiff.storage.files import publish_folder, publish_safetensors, remove, sort_header, write_file
+from raftdiff.storage.files import remove, write_file
+from raftdiff.storage.manifests import publish_folder
 from raftdiff.storage.metrics import append_metrics, find_comfyui_lora, flatten_metrics
+from raftdiff.storage.safetensors_files import publish_safetensors, sort_header
 from raftdiff.storage.samples import SampleStore
 from raftdiff.verdict.advice import format_settings, suggest_longer_texts
 from raftdiff.verdict.evaluation import TRUNCATED, is_truncated

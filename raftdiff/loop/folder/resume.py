@@ -28,14 +28,8 @@ from raftdiff.runtime.checks import read_checks
 from raftdiff.runtime.distributed import broadcast, check_shared_folder
 from raftdiff.runtime.interrupts import Interrupted
 from raftdiff.storage.checkpoints import Checkpoint
-from raftdiff.storage.files import (
-    check_writable,
-    clean_staging,
-    remove,
-    restore_replaced_folders,
-    wrap_os_errors,
-    write_file,
-)
+from raftdiff.storage.file_errors import check_writable, wrap_os_errors
+from raftdiff.storage.files import clean_staging, remove, restore_replaced_folders, write_file
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.metrics import discard_final_evaluations, parse_metrics
 from raftdiff.storage.remote_copy import RemoteCopy

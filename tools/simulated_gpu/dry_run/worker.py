@@ -64,7 +64,7 @@ def skip_values(tracker: UsageTracker) -> None:
     wrap_in_context("raftdiff.runtime.mapped_tensors:_write_and_map", lambda: tracker.track(tracker.stage))
     mock.patch("raftdiff.runtime.mapped_tensors._write_tensor", new=_write_hole).start()
     # Checkpoints hold nothing worth verifying, and hashing them would take a seventh of the time.
-    mock.patch("raftdiff.storage.files.sha256", new=lambda path: f"{path.stat().st_size:064x}").start()
+    mock.patch("raftdiff.storage.manifests.sha256", new=lambda path: f"{path.stat().st_size:064x}").start()
     # An exported LoRA is still reloaded and run, but its outputs cannot be compared with those of the trained one.
     wrap_in_context("raftdiff.pipelines.lora.lora:Lora.check", shape_kernels.skip_arithmetic)
     skip_comparison = partial(mock.patch, "raftdiff.pipelines.lora.lora.compute_relative_error", new=lambda *_: 0.0)

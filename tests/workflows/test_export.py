@@ -391,6 +391,10 @@ class FakeHfApi:
     def __init__(self, error: Exception | None = None):
         self.error, self.made, self.files = error, {}, {}
 
+    def install(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr("huggingface_hub.HfApi.create_repo", self.create_repo)
+        monkeypatch.setattr("huggingface_hub.HfApi.upload_folder", self.upload_folder)
+
     def create_repo(self, repo_id: str, **settings: Any) -> str:
         if self.error:
             raise self.error
@@ -403,7 +407,7 @@ class FakeHfApi:
 
 def test_push_uploads_lora_model_card_and_requested_file(run_folder, monkeypatch, capsys):
     hub = FakeHfApi()
-    monkeypatch.setattr("raftdiff.workflows.export.HfApi", lambda: hub)
+    hub.install(monkeypatch)
     assert main(["export", str(run_folder), "--push-to-hub", "me/lora", "--private"]) == 0
     assert "https://huggingface.co/me/lora" in capsys.readouterr().out
     assert hub.made == {"me/lora": {"private": True, "exist_ok": True}}
@@ -419,9 +423,7 @@ def test_push_uploads_lora_model_card_and_requested_file(run_folder, monkeypatch
 
 
 def test_push_rejected_by_hub_gives_remedy(run_folder, monkeypatch):
-    monkeypatch.setattr(
-        "raftdiff.workflows.export.HfApi", lambda: FakeHfApi(PermissionError("403 Forbidden:\nno rights"))
-    )
+    FakeHfApi(PermissionError("403 Forbidden:\nno rights")).install(monkeypatch)
     with pytest.raises(StorageError, match=r"\Acannot upload to 'me/lora': 403 Forbidden: no rights; check .*\Z"):
         push_to_hub(run_folder / "lora", "me/lora")
 

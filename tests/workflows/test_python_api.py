@@ -51,7 +51,8 @@ def hub(project, tmp_path, monkeypatch) -> Mock:
     shutil.copytree(project, tmp_path / "project")
     monkeypatch.chdir(tmp_path / "project")
     hub = Mock(create_repo=Mock(side_effect=lambda repo, **_: f"https://huggingface.co/{repo}"))
-    monkeypatch.setattr("raftdiff.workflows.export.HfApi", lambda: hub)
+    monkeypatch.setattr("huggingface_hub.HfApi.create_repo", hub.create_repo)
+    monkeypatch.setattr("huggingface_hub.HfApi.upload_folder", hub.upload_folder)
     return hub
 
 

@@ -38,7 +38,7 @@ from raftdiff.pipelines.lora.read import read_lora
 from raftdiff.pipelines.pipeline_utils import get_denoiser
 from raftdiff.reward_models.outputs import to_pil
 from raftdiff.reward_models.scoring import score_in_batches
-from raftdiff.runtime.memory import list_modules
+from raftdiff.runtime.devices.memory import list_modules
 from raftdiff.workflows.runs import resolve_run_config
 from raftdiff.workflows.saved_run import SavedRun
 

@@ -1,3 +1,3 @@
-from raftdiff.runtime.import_warnings import silence_import_warnings
+from raftdiff.runtime.processes.import_warnings import silence_import_warnings
 
 silence_import_warnings()  # before any benchmark imports diffusers

@@ -30,10 +30,10 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel, P
 from raftdiff.assembly.build import build
 from raftdiff.config.loading import parse_config
 from raftdiff.functional.intervals import seeds_interval
-from raftdiff.loop.context import Display
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reward_models.function import FunctionReward
-from raftdiff.runtime.programs import configure_logging
+from raftdiff.runtime.processes.programs import configure_logging
+from raftdiff.stages.context import Display
 
 from .common import format_interval, print_table
 from .measure import get_memory_usage

@@ -22,9 +22,9 @@ from raftdiff.loop.folder.checkpointing import save_checkpoint
 from raftdiff.loop.folder.publishing import publish_base
 from raftdiff.loop.run import RunContext
 from raftdiff.pipelines.diffusion.loading import load_pipeline
-from raftdiff.runtime.interrupts import StopRequest
-from raftdiff.runtime.memory import release_memory
-from raftdiff.runtime.programs import configure_logging
+from raftdiff.runtime.devices.memory import release_memory
+from raftdiff.runtime.processes.interrupts import StopRequest
+from raftdiff.runtime.processes.programs import configure_logging
 
 
 def read_status_bytes(field: str) -> int:

@@ -24,8 +24,8 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.comparison import MethodResult
 from raftdiff.reporting.outcomes import RunOutcome
 from raftdiff.reporting.result import Result
-from raftdiff.runtime.programs import configure_logging
-from raftdiff.runtime.terminal import Console, Table
+from raftdiff.runtime.processes.programs import configure_logging
+from raftdiff.runtime.processes.terminal import Console, Table
 
 from .timed_run import TimingDisplay
 

@@ -24,8 +24,8 @@ from raftdiff.assembly.build import build
 from raftdiff.config.comparison import merge_settings
 from raftdiff.core.types import Evaluation
 from raftdiff.data.prompts import load_prompts
-from raftdiff.loop.evaluation.evaluate import evaluate
 from raftdiff.reporting.outcomes import RunOutcome, group_by_method
+from raftdiff.stages.evaluate import evaluate
 from raftdiff.storage.files import write_file
 from raftdiff.storage.manifests import publish_folder
 from raftdiff.storage.sample_shards import read_tensors

@@ -46,9 +46,9 @@ from raftdiff.core.errors import truncate
 from raftdiff.planning.estimate import estimate_resources
 from raftdiff.planning.gpus import detect_local_gpu
 from raftdiff.planning.host import HostCosts
-from raftdiff.runtime.memory import list_modules
-from raftdiff.runtime.precision import DTYPES, resolve_dtype
-from raftdiff.runtime.programs import configure_logging, run_program
+from raftdiff.runtime.devices.memory import list_modules
+from raftdiff.runtime.devices.precision import DTYPES, resolve_dtype
+from raftdiff.runtime.processes.programs import configure_logging, run_program
 
 from . import throughput, throughput_text
 from .architectures import PATHS

@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from raftdiff.runtime.precision import DTYPES
+from raftdiff.runtime.devices.precision import DTYPES
 
 from .common import print_table
 

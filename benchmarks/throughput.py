@@ -33,7 +33,7 @@ from raftdiff.core.types import Prompt, Sample
 from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.diffusion.prompts.arguments import UnconditionalPrompt
-from raftdiff.runtime.precision import DTYPES
+from raftdiff.runtime.devices.precision import DTYPES
 from raftdiff.storage.samples import SampleStore
 
 from .architectures import ARCHITECTURES, init_on_device

@@ -30,7 +30,7 @@ from raftdiff.config.schema import Dtype
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.pipelines.language.model import LanguageModel
 from raftdiff.pipelines.language.policy import LanguagePolicy
-from raftdiff.runtime.precision import DTYPES
+from raftdiff.runtime.devices.precision import DTYPES
 from raftdiff.shapes import WEIGHTS_DIR
 from raftdiff.shapes.captions import COLORS
 

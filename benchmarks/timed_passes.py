@@ -15,7 +15,7 @@ import torch
 
 from raftdiff.assembly.build import build
 from raftdiff.config.loading import load_config
-from raftdiff.runtime.programs import configure_logging
+from raftdiff.runtime.processes.programs import configure_logging
 from raftdiff.storage.checkpoints import CheckpointManager
 
 RATIOS_FILE = "pass-ratios.json"

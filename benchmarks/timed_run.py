@@ -18,9 +18,9 @@ from raftdiff.config.loading import load_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.display import TerminalDisplay
-from raftdiff.runtime.precision import DTYPES
-from raftdiff.runtime.programs import configure_logging
-from raftdiff.runtime.terminal import Console
+from raftdiff.runtime.devices.precision import DTYPES
+from raftdiff.runtime.processes.programs import configure_logging
+from raftdiff.runtime.processes.terminal import Console
 
 CPU_SECONDS_FILE = "cpu-seconds.json"
 

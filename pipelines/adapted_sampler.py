@@ -11,7 +11,7 @@ from peft.tuners.tuners_utils import BaseTunerLayer
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import AdaptedSampler
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.runtime.memory import list_modules
+from raftdiff.runtime.devices.memory import list_modules
 
 from .lora.lora import lora_enabled
 from .sampler import PipelineSampler

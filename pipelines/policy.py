@@ -20,10 +20,10 @@ from raftdiff.config.schema import Dtype
 from raftdiff.core.errors import ExportMismatchError, truncate
 from raftdiff.core.policy import LoraFormat, Policy, Sampler
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.runtime.batches import is_out_of_memory
-from raftdiff.runtime.memory import list_modules
-from raftdiff.runtime.precision import DTYPES
-from raftdiff.runtime.sharding import gather_to_cpu, is_sharded
+from raftdiff.runtime.devices.batches import is_out_of_memory
+from raftdiff.runtime.devices.memory import list_modules
+from raftdiff.runtime.devices.precision import DTYPES
+from raftdiff.runtime.processes.sharding import gather_to_cpu, is_sharded
 
 from .diffusion.families import get_family
 from .lora.adapter import Adapter

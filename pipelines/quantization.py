@@ -19,8 +19,8 @@ from raftdiff.config.schema import ModelConfig
 from raftdiff.core.commands import format_pip_install
 from raftdiff.core.errors import ConfigError, MissingExtraError, UnsupportedDeviceError
 from raftdiff.pipelines.pipeline_utils import get_model_index_entries, read_model_index
-from raftdiff.runtime.memory import list_modules
-from raftdiff.runtime.precision import DTYPES, resolve_dtype
+from raftdiff.runtime.devices.memory import list_modules
+from raftdiff.runtime.devices.precision import DTYPES, resolve_dtype
 
 MIN_COMPILED_FP8_CAPABILITY = (8, 9)  # the lowest compute capability at which Triton kernels can read fp8
 INFERENCE_ONLY_METHODS = ("comfy", "bfl")

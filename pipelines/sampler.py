@@ -13,8 +13,8 @@ from diffusers import DiffusionPipeline
 
 from raftdiff.core.policy import Sampler
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.runtime.batches import AdaptiveBatcher
-from raftdiff.runtime.sharding import is_sharded
+from raftdiff.runtime.devices.batches import AdaptiveBatcher
+from raftdiff.runtime.processes.sharding import is_sharded
 from raftdiff.storage.cache import Cache
 
 from .lora.lora import merge_temporarily

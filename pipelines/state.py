@@ -18,9 +18,9 @@ from diffusers import DiffusionPipeline
 from peft.tuners.tuners_utils import BaseTunerLayer
 
 from raftdiff.runtime import _compat
-from raftdiff.runtime.batches import is_out_of_memory
-from raftdiff.runtime.memory import list_modules
-from raftdiff.runtime.sharding import is_sharded
+from raftdiff.runtime.devices.batches import is_out_of_memory
+from raftdiff.runtime.devices.memory import list_modules
+from raftdiff.runtime.processes.sharding import is_sharded
 
 logger = logging.getLogger(__name__)
 

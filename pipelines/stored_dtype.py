@@ -11,7 +11,7 @@ from safetensors import SafetensorError, safe_open
 
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.registry import model_path
-from raftdiff.runtime.downloads import MODEL_INDEX_NAMES
+from raftdiff.runtime.network.downloads import MODEL_INDEX_NAMES
 
 STORED_DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 

@@ -19,9 +19,9 @@ import torch
 from raftdiff.core.errors import truncate
 from raftdiff.core.policy import Policy
 from raftdiff.core.types import Sample
-from raftdiff.runtime.batches import is_out_of_memory
 from raftdiff.runtime.checks import Check, Outcome, compute_rounding_limit, grade_difference, report_check
-from raftdiff.runtime.sharding import swap_parameters
+from raftdiff.runtime.devices.batches import is_out_of_memory
+from raftdiff.runtime.processes.sharding import swap_parameters
 from raftdiff.storage.file_errors import wrap_os_errors
 
 from .lora.adapter import Adapter

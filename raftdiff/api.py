@@ -23,15 +23,15 @@ from raftdiff.core.registry import model_path
 from raftdiff.core.reward import Reward
 from raftdiff.data.prompts import PromptSource, serialize_source
 from raftdiff.loop.folder.new_run_advice import check_run_format, explain_fixed_settings
-from raftdiff.loop.folder.resume import discard_run
+from raftdiff.loop.resume import discard_run
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.planning.memory import fit_memory
 from raftdiff.reporting.display import create_display
 from raftdiff.reporting.result import Result
-from raftdiff.runtime.hub_kernels import block_hub_kernels
-from raftdiff.runtime.precision import DTYPES
-from raftdiff.runtime.sharding import is_sharded
-from raftdiff.runtime.torch_state import default_torch_state
+from raftdiff.runtime.devices.precision import DTYPES
+from raftdiff.runtime.devices.torch_state import default_torch_state
+from raftdiff.runtime.network.hub_kernels import block_hub_kernels
+from raftdiff.runtime.processes.sharding import is_sharded
 
 logger = logging.getLogger(__name__)
 

@@ -16,8 +16,8 @@ from raftdiff.config.schema import Dtype
 from raftdiff.core.errors import WeightsError, truncate
 from raftdiff.core.suggestions import check_choice
 from raftdiff.runtime.architectures import check_architecture
-from raftdiff.runtime.downloads import check_download
-from raftdiff.runtime.precision import DTYPES
+from raftdiff.runtime.devices.precision import DTYPES
+from raftdiff.runtime.network.downloads import check_download
 
 _HUB_ID = re.compile(r"\w[\w.-]*/\w[\w.-]*")
 

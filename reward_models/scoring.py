@@ -24,7 +24,7 @@ from raftdiff.functional.objectives import (
     combine_rewards,
     compute_combined_reward,
 )
-from raftdiff.runtime.batches import AdaptiveBatcher, is_out_of_memory
+from raftdiff.runtime.devices.batches import AdaptiveBatcher, is_out_of_memory
 from raftdiff.storage.prefetch import ReadFn
 from raftdiff.storage.sample_shards import read_tensors
 

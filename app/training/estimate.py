@@ -23,7 +23,7 @@ from raftdiff.core.errors import RaftdiffError
 from raftdiff.planning.gpus import match_gpu_name
 from raftdiff.planning.planner import plan_run
 from raftdiff.planning.summary import describe_plan, list_warnings
-from raftdiff.runtime.programs import configure_log_messages, configure_logging
+from raftdiff.runtime.processes.programs import configure_log_messages, configure_logging
 
 if TYPE_CHECKING:  # the worker imports this module, and does not need gradio
     from raftdiff.app.device import StatusFn

@@ -39,7 +39,7 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.loop.folder.new_run_advice import check_run_format
 from raftdiff.reporting.display import PROGRESS_FILE_ENV
 from raftdiff.reporting.progress import Progress
-from raftdiff.runtime.interrupts import STOP_FILE_ENV
+from raftdiff.runtime.processes.interrupts import STOP_FILE_ENV
 from raftdiff.storage.files import write_file
 from raftdiff.storage.lock import is_locked
 from raftdiff.storage.metrics import needs_resume, read_failed_stage

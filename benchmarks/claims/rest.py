@@ -16,11 +16,11 @@ from raftdiff.algorithms.rest import Rest
 from raftdiff.config.loading import load_config
 from raftdiff.core.types import Evaluation, Phase
 from raftdiff.functional.intervals import paired_interval
-from raftdiff.loop.stored_scores import build_combination, load_scores
 from raftdiff.reporting.result import Result
 from raftdiff.shapes.captions import random_caption
 from raftdiff.shapes.scenes import random_scene, render
 from raftdiff.shapes.texts import generate_corpus
+from raftdiff.stages.stored_scores import build_combination, load_scores
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.samples import SampleStore
 

@@ -11,9 +11,9 @@ from typing import Any, NoReturn
 import raftdiff
 from raftdiff.principles import Principle
 from raftdiff.reporting.comparison import MethodResult, build_comparison_table, format_interval_note
-from raftdiff.runtime.hub_kernels import block_hub_kernels
-from raftdiff.runtime.programs import configure_logging, run_program
-from raftdiff.runtime.terminal import Console
+from raftdiff.runtime.network.hub_kernels import block_hub_kernels
+from raftdiff.runtime.processes.programs import configure_logging, run_program
+from raftdiff.runtime.processes.terminal import Console
 
 console = Console()
 

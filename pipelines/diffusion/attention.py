@@ -9,7 +9,7 @@ from diffusers.models import attention_processor as processors
 from raftdiff.core.commands import format_pip_install
 from raftdiff.core.errors import ConfigError, MissingExtraError, UnsupportedDeviceError, truncate
 from raftdiff.runtime import _compat
-from raftdiff.runtime.xformers_setup import prepare_xformers
+from raftdiff.runtime.devices.xformers_setup import prepare_xformers
 
 from .xformers_compat import patch_xformers
 

@@ -16,7 +16,7 @@ from raftdiff.core.policy import LoraFormat
 from raftdiff.pipelines.lora.adapter import Adapter
 from raftdiff.pipelines.lora.files import list_weight_files
 from raftdiff.pipelines.quantization import get_quantized_format
-from raftdiff.runtime.sharding import distribute, gather_to_cpu, is_sharded, swap_parameters
+from raftdiff.runtime.processes.sharding import distribute, gather_to_cpu, is_sharded, swap_parameters
 from raftdiff.storage.safetensors_files import write_safetensors
 
 

@@ -17,8 +17,8 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.pipeline_utils import get_denoiser, get_offload_device
 from raftdiff.pipelines.quantization import get_quantized_format
 from raftdiff.runtime import _compat
-from raftdiff.runtime.mapped_tensors import has_quantized_weights, map_weights
-from raftdiff.runtime.memory import list_modules, list_text_encoders
+from raftdiff.runtime.devices.mapped_tensors import has_quantized_weights, map_weights
+from raftdiff.runtime.devices.memory import list_modules, list_text_encoders
 
 logger = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from torch.utils.checkpoint import checkpoint
 from raftdiff.core.policy import Kwargs
 from raftdiff.pipelines.pipeline_utils import get_denoiser
 from raftdiff.runtime import _compat
-from raftdiff.runtime.batches import is_out_of_memory
+from raftdiff.runtime.devices.batches import is_out_of_memory
 from raftdiff.runtime.patching import patch_attribute
 
 

@@ -18,8 +18,8 @@ from diffusers.utils import BaseOutput
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Kwargs
 from raftdiff.core.types import Prompt
-from raftdiff.runtime.batches import is_out_of_memory
 from raftdiff.runtime.checks import grade_difference, report_check
+from raftdiff.runtime.devices.batches import is_out_of_memory
 from raftdiff.runtime.isolation import fork_global_rngs
 
 from .patches import (

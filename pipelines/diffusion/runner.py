@@ -33,7 +33,7 @@ from raftdiff.core.policy import Kwargs
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.functional.image_statistics import find_invalid_reason
 from raftdiff.pipelines.pipeline_utils import get_device, get_offload_device
-from raftdiff.runtime.batches import AdaptiveBatcher
+from raftdiff.runtime.devices.batches import AdaptiveBatcher
 from raftdiff.runtime.patching import patch_attribute
 
 from .configuration import unwrap_compiled

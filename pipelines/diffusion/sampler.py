@@ -20,9 +20,9 @@ from raftdiff.data.rows import validate_text
 from raftdiff.data.webui_syntax import has_emphasis, strip_webui_syntax
 from raftdiff.pipelines.pipeline_utils import get_device
 from raftdiff.pipelines.sampler import PipelineSampler, SamplingContext, warn_truncated
-from raftdiff.runtime.batches import AdaptiveBatcher
-from raftdiff.runtime.memory import list_modules
-from raftdiff.runtime.precision import DTYPES, resolve_dtype
+from raftdiff.runtime.devices.batches import AdaptiveBatcher
+from raftdiff.runtime.devices.memory import list_modules
+from raftdiff.runtime.devices.precision import DTYPES, resolve_dtype
 from raftdiff.storage.cache import Cache
 from raftdiff.storage.cache_probes import open_verified
 

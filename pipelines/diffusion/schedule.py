@@ -25,7 +25,7 @@ from raftdiff.config.schema import TrajectorySampler
 from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.pipeline_utils import get_denoiser
 from raftdiff.runtime import _compat
-from raftdiff.runtime.memory import to_device
+from raftdiff.runtime.devices.memory import to_device
 
 from .conversions import eps_to_v, eps_to_x0, v_to_x0, velocity_to_eps, velocity_to_x0, x0_to_eps, x0_to_v
 

@@ -17,7 +17,7 @@ from raftdiff.core.policy import Kwargs
 from raftdiff.core.types import Sample
 from raftdiff.data.images import compute_crop_offset
 from raftdiff.pipelines.pipeline_utils import get_denoiser
-from raftdiff.runtime.memory import to_device
+from raftdiff.runtime.devices.memory import to_device
 
 
 def get_crops(samples: Sequence[Sample], device: torch.device) -> torch.Tensor | None:

@@ -31,7 +31,7 @@ from raftdiff.pipelines.lora.hashing import hash_lora_weights
 from raftdiff.pipelines.lora.names import BIAS, LORA_A, LORA_B, MAGNITUDE, group_by_component, list_layer_names
 from raftdiff.pipelines.lora.read import read_lora
 from raftdiff.pipelines.pipeline_utils import get_denoiser
-from raftdiff.runtime.downloads import check_download
+from raftdiff.runtime.network.downloads import check_download
 from raftdiff.runtime.patching import patch_attribute
 
 from .loading import build_meta_pipeline

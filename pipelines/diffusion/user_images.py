@@ -18,8 +18,8 @@ from raftdiff.data.images import CroppedImage, Size, make_aspect_ratio_buckets
 from raftdiff.data.user_data import IndexFilter, InputImageColumns, load_images
 from raftdiff.pipelines.lora.hashing import hash_model_state
 from raftdiff.pipelines.output_encoder import OutputEncoder
-from raftdiff.runtime.batches import AdaptiveBatcher, group_indices
-from raftdiff.runtime.sharding import is_sharded
+from raftdiff.runtime.devices.batches import AdaptiveBatcher, group_indices
+from raftdiff.runtime.processes.sharding import is_sharded
 
 from .introspection import get_sample_size
 from .patches import StopPipeline, can_overflow

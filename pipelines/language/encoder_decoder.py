@@ -14,8 +14,8 @@ from transformers.modeling_outputs import BaseModelOutput
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Kwargs
 from raftdiff.core.types import pad_rows
-from raftdiff.runtime.memory import to_device
-from raftdiff.runtime.sharding import is_sharded
+from raftdiff.runtime.devices.memory import to_device
+from raftdiff.runtime.processes.sharding import is_sharded
 
 
 class EncoderDecoderInputs:

@@ -31,8 +31,8 @@ from raftdiff.pipelines.lora.lora import list_adapters
 from raftdiff.pipelines.pipeline_utils import check_weights_for_training
 from raftdiff.pipelines.quantization import build_quantization_config, check_quantization, quantize_on_device
 from raftdiff.runtime.architectures import check_architecture
-from raftdiff.runtime.downloads import check_download
-from raftdiff.runtime.precision import DTYPES, resolve_dtype
+from raftdiff.runtime.devices.precision import DTYPES, resolve_dtype
+from raftdiff.runtime.network.downloads import check_download
 
 from .saving import save_tokenizer, save_transformer
 

@@ -16,7 +16,7 @@ from torch.nn.utils.rnn import pad_sequence
 from transformers import PreTrainedModel
 
 from raftdiff.runtime import _compat
-from raftdiff.runtime.memory import to_device
+from raftdiff.runtime.devices.memory import to_device
 
 BACKENDS_WITH_4D_MASK = ("sdpa", "eager")
 # Attributes of a transformers config that limit how far a token can attend.

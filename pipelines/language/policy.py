@@ -26,9 +26,9 @@ from raftdiff.core.types import Prompt, Sample, TrainingNoise, pad_rows
 from raftdiff.functional.losses import kl_estimate
 from raftdiff.pipelines.lora.lora import Lora, check_state
 from raftdiff.pipelines.policy import PipelinePolicy
-from raftdiff.runtime.batches import is_out_of_memory
-from raftdiff.runtime.memory import to_device
-from raftdiff.runtime.sharding import gather_to_cpu, is_sharded
+from raftdiff.runtime.devices.batches import is_out_of_memory
+from raftdiff.runtime.devices.memory import to_device
+from raftdiff.runtime.processes.sharding import gather_to_cpu, is_sharded
 
 from .log_prob import token_log_prob
 from .model import LanguageModel, check_trainable, enable_gradient_checkpointing, load_language_model

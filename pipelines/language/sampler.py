@@ -34,9 +34,9 @@ from raftdiff.pipelines.pipeline_utils import raise_recompile_limit
 from raftdiff.pipelines.quantization import apply_autocast_to_4bit_layers
 from raftdiff.pipelines.sampler import PipelineSampler, SamplingContext
 from raftdiff.runtime import _compat
-from raftdiff.runtime.memory import to_device
-from raftdiff.runtime.precision import DTYPES, resolve_dtype
-from raftdiff.runtime.sharding import is_sharded
+from raftdiff.runtime.devices.memory import to_device
+from raftdiff.runtime.devices.precision import DTYPES, resolve_dtype
+from raftdiff.runtime.processes.sharding import is_sharded
 
 from .encoder_decoder import EncoderDecoderInputs
 from .model import LanguageModel, PromptEncoder, check_generates, check_weights_dtype, set_attention

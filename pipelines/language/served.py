@@ -17,8 +17,8 @@ from raftdiff.core.errors import ConfigError, DataError, EndpointError, escape_c
 from raftdiff.core.policy import Sampler
 from raftdiff.core.types import Completion, Prompt, Sample
 from raftdiff.data.chat_template import ChatTemplate
-from raftdiff.runtime.chat_completions import DISABLE_THINKING, Reply, read_chat_reply
-from raftdiff.runtime.endpoint import Endpoint, RequestError
+from raftdiff.runtime.network.chat_completions import DISABLE_THINKING, Reply, read_chat_reply
+from raftdiff.runtime.network.endpoint import Endpoint, RequestError
 
 from .policy import LanguagePolicy
 

@@ -21,7 +21,7 @@ from raftdiff.core.errors import ConfigError, EndpointError
 from raftdiff.core.types import Completion, Prompt, Sample, pad_rows
 from raftdiff.pipelines.lora.hashing import hash_lora_weights
 from raftdiff.pipelines.lora.lora import Lora
-from raftdiff.runtime.endpoint import Endpoint, NotFoundError
+from raftdiff.runtime.network.endpoint import Endpoint, NotFoundError
 from raftdiff.storage.files import remove
 from raftdiff.storage.manifests import publish_folder
 

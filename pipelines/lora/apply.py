@@ -19,7 +19,7 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.pipeline_utils import get_denoiser
 from raftdiff.pipelines.quantization import get_quantized_format
 from raftdiff.runtime import _compat
-from raftdiff.runtime.memory import list_modules
+from raftdiff.runtime.devices.memory import list_modules
 
 from .files import find_lora_file
 from .lokr import KroneckerUpdate, is_lokr, read_lokr

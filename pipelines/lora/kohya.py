@@ -19,7 +19,7 @@ from peft.utils.integrations import dequantize_module_weight
 from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.diffusion.families import FAMILIES, get_family
 from raftdiff.pipelines.pipeline_utils import get_denoiser
-from raftdiff.runtime.sharding import is_sharded
+from raftdiff.runtime.processes.sharding import is_sharded
 from raftdiff.storage.safetensors_files import write_safetensors
 
 from .files import METADATA_PREFIX, cast_state

@@ -20,7 +20,7 @@ import torch
 from peft.tuners import lora
 
 from raftdiff.runtime import _compat
-from raftdiff.runtime.batches import group_indices
+from raftdiff.runtime.devices.batches import group_indices
 
 MIN_TOKENS_PER_FEATURE = 0.5  # about where a single image moves as many bytes merged as unmerged
 MIN_UPDATE_IN_EPS = 0.5  # |BA| / |W| in machine epsilons: 0.4% in bf16, where over 90% of the update survives rounding

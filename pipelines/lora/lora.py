@@ -31,7 +31,7 @@ from raftdiff.pipelines.pipeline_utils import suppress_lora_warnings
 from raftdiff.pipelines.quantization import get_base_format, get_quantized_format
 from raftdiff.runtime import _compat
 from raftdiff.runtime.patching import patch_attribute
-from raftdiff.runtime.sharding import is_sharded, swap_parameters
+from raftdiff.runtime.processes.sharding import is_sharded, swap_parameters
 from raftdiff.storage.safetensors_files import write_safetensors
 
 from .adapter import Adapter

@@ -24,7 +24,7 @@ from raftdiff.core.policy import ImagePolicy, Policy
 from raftdiff.core.types import Batch, Example, Group, Sample, ScoredSample, TrainingNoise
 from raftdiff.functional.losses import signed_denoising_loss, weighted_loss
 from raftdiff.functional.selection import Key, find_tied_for_last, pair_by_gap, reward_key
-from raftdiff.runtime.memory import to_device
+from raftdiff.runtime.devices.memory import to_device
 
 logger = logging.getLogger(__name__)
 

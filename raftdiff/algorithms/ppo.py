@@ -43,7 +43,7 @@ from raftdiff.core.policy import FP32_ROUNDING, TextPolicy
 from raftdiff.core.types import Batch, Example, Group, Phase, RoundReport, Sample, ScoredSample, pad_rows
 from raftdiff.functional.losses import clipped_value_loss, masked_mean, ppo_clip_loss, update_kl_weight
 from raftdiff.functional.selection import compute_gae, drop_tied_groups, reward_key, whiten
-from raftdiff.runtime.memory import to_device
+from raftdiff.runtime.devices.memory import to_device
 
 from .policy_gradient import (
     check_clip,

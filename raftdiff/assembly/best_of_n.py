@@ -19,7 +19,7 @@ from raftdiff.functional.selection import reward_key
 from raftdiff.pipelines.diffusion.search import BestOfNPipeline
 from raftdiff.reward_models.combined import score_candidates
 from raftdiff.reward_models.scoring import check_rewards
-from raftdiff.runtime.hub_kernels import block_hub_kernels
+from raftdiff.runtime.network.hub_kernels import block_hub_kernels
 
 from .build import load_model
 from .devices import get_default_device

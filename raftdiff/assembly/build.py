@@ -23,18 +23,18 @@ from raftdiff.data.captions import TrainingData
 from raftdiff.data.lora_headers import parse_tag_counts
 from raftdiff.data.references import describe_references, load_references
 from raftdiff.data.user_data import describe_captions
-from raftdiff.loop.context import Display, LoggingDisplay
 from raftdiff.loop.run import Run
 from raftdiff.reporting.tracking import build_tracker
 from raftdiff.reward_models.requirements import list_columns
-from raftdiff.runtime.batches import explain_out_of_memory
 from raftdiff.runtime.checks import CheckLog
-from raftdiff.runtime.distributed import check_shared_folder, detect_lost_peers
-from raftdiff.runtime.hub_kernels import block_hub_kernels
-from raftdiff.runtime.memory import OffloadManager
-from raftdiff.runtime.precision import DTYPES
-from raftdiff.runtime.sharding import shard_model, should_shard
-from raftdiff.runtime.torch_state import default_torch_state
+from raftdiff.runtime.devices.batches import explain_out_of_memory
+from raftdiff.runtime.devices.memory import OffloadManager
+from raftdiff.runtime.devices.precision import DTYPES
+from raftdiff.runtime.devices.torch_state import default_torch_state
+from raftdiff.runtime.network.hub_kernels import block_hub_kernels
+from raftdiff.runtime.processes.distributed import check_shared_folder, detect_lost_peers
+from raftdiff.runtime.processes.sharding import shard_model, should_shard
+from raftdiff.stages.context import Display, LoggingDisplay
 from raftdiff.storage.cache import Cache
 
 from .checks import InputCounts, check_reward_coverage, check_run

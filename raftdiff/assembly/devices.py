@@ -21,10 +21,10 @@ from raftdiff.core.registry import REWARDS
 from raftdiff.core.reward import Reward
 from raftdiff.loop.folder.new_run_advice import advise_run_for_this_machine
 from raftdiff.runtime import _compat
-from raftdiff.runtime.precision import DTYPES, cpu_has_bf16, resolve_dtype
+from raftdiff.runtime.devices.precision import DTYPES, cpu_has_bf16, resolve_dtype
 
 if TYPE_CHECKING:  # it imports torch's compiler, which takes seconds and which `raftdiff plan` does not need
-    from raftdiff.runtime.memory import OffloadManager
+    from raftdiff.runtime.devices.memory import OffloadManager
 
 logger = logging.getLogger(__name__)
 
@@ -300,7 +300,7 @@ def build_offloading(
     Raises:
         ConfigError: `model.offload` is `stages`, but the device is neither an NVIDIA GPU nor the CPU.
     """
-    from raftdiff.runtime.memory import OffloadManager, list_modules
+    from raftdiff.runtime.devices.memory import OffloadManager, list_modules
 
     if device.type != "cuda":
         if model.offload == "stages" and device.type != "cpu":
@@ -324,7 +324,7 @@ def move_pipeline_to_device(
     With `offloading`, the frozen components stay on the host until they are called.
     """
     from raftdiff.pipelines.pipeline_utils import get_denoiser
-    from raftdiff.runtime.memory import list_modules, list_text_encoders
+    from raftdiff.runtime.devices.memory import list_modules, list_text_encoders
 
     denoiser = get_denoiser(pipeline)
     if model.offload != "components":  # otherwise they are moved when the policy is built
@@ -348,7 +348,7 @@ def offload_samplers(offloading: OffloadManager, samplers: Iterable[Sampler | No
     """
     from raftdiff.pipelines.policy import PipelinePolicy
     from raftdiff.pipelines.sampler import PipelineSampler
-    from raftdiff.runtime.memory import list_text_encoders
+    from raftdiff.runtime.devices.memory import list_text_encoders
 
     for sampler in samplers:
         if isinstance(sampler, PipelineSampler | PipelinePolicy):
@@ -366,7 +366,7 @@ def onload_for_reward_gradients(
 
     Text encoders and held-out rewards stay offloaded.
     """
-    from raftdiff.runtime.memory import list_modules, list_text_encoders
+    from raftdiff.runtime.devices.memory import list_modules, list_text_encoders
 
     text_encoders = list_text_encoders(pipeline)
     components = [component for component in list_modules(pipeline) if component not in text_encoders]

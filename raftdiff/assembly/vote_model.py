@@ -15,10 +15,10 @@ from accelerate import Accelerator
 from raftdiff.config.schema import DataConfig, RunConfig
 from raftdiff.data.images import decode_image, to_tensor
 from raftdiff.data.user_data import count_images, iter_pair_images
-from raftdiff.loop.context import Display
 from raftdiff.reward_models.preferences.reward import VOTE_ENCODER, load_vote_encoder
 from raftdiff.reward_models.preferences.votes import describe_vote_model, train_vote_model
-from raftdiff.runtime.distributed import broadcast
+from raftdiff.runtime.processes.distributed import broadcast
+from raftdiff.stages.context import Display
 from raftdiff.storage.cache import Cache
 from raftdiff.storage.cache_probes import open_verified
 from raftdiff.storage.manifests import is_intact, read_meta

@@ -11,7 +11,7 @@ from raftdiff.core.types import Group, ScoredSample
 from raftdiff.functional.best_of_n import compute_kl_bound
 from raftdiff.functional.intervals import two_way_interval
 from raftdiff.functional.selection import reward_key
-from raftdiff.runtime.terminal import Table
+from raftdiff.runtime.processes.terminal import Table
 
 COMBINED_LABEL = "(combined)"  # of the last row of the results table
 

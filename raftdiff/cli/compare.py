@@ -8,7 +8,7 @@ from functools import partial
 from raftdiff.reporting.comparison import build_comparison_table, format_interval_note
 from raftdiff.reporting.display import TerminalDisplay
 from raftdiff.reporting.outcomes import Comparison
-from raftdiff.runtime.terminal import Console
+from raftdiff.runtime.processes.terminal import Console
 from raftdiff.workflows.compare import compare_methods
 
 

@@ -16,7 +16,7 @@ from raftdiff.core.errors import truncate
 from raftdiff.data.images import Size, make_aspect_ratio_buckets
 from raftdiff.data.sources import is_remote
 from raftdiff.reporting.pages import render_page
-from raftdiff.runtime.terminal import Console, Table
+from raftdiff.runtime.processes.terminal import Console, Table
 from raftdiff.storage.files import write_file
 from raftdiff.workflows.inspect_data import (
     MAX_CROPPED_FRACTION,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import Namespace
 
 from raftdiff.core.errors import ConfigError
-from raftdiff.runtime.terminal import Console
+from raftdiff.runtime.processes.terminal import Console
 from raftdiff.workflows.export import export_lora, export_merged, push_to_hub
 
 

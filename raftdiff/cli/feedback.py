@@ -12,7 +12,7 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Interval, Json
 from raftdiff.reward_models.preferences.config import PreferenceTrainingConfig
-from raftdiff.runtime.terminal import Console, Table
+from raftdiff.runtime.processes.terminal import Console, Table
 from raftdiff.workflows.feedback import LabelCounts, label_run
 from raftdiff.workflows.preference_models import (
     WEIGHTS_FILE,

@@ -12,8 +12,8 @@ from raftdiff.core.algorithm import Algorithm
 from raftdiff.planning.display import print_plan_details
 from raftdiff.planning.planner import plan_before_loading, plan_run
 from raftdiff.planning.summary import format_summary, list_warnings
-from raftdiff.runtime.programs import configure_log_messages, configure_logging
-from raftdiff.runtime.terminal import Console
+from raftdiff.runtime.processes.programs import configure_log_messages, configure_logging
+from raftdiff.runtime.processes.terminal import Console
 
 
 def run(args: Namespace, console: Console) -> None:

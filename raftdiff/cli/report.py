@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-from raftdiff.runtime.terminal import Console
+from raftdiff.runtime.processes.terminal import Console
 from raftdiff.workflows.report import rewrite_report
 
 

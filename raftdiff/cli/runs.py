@@ -21,15 +21,15 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.loop.folder.new_run_advice import check_run_format, explain_fixed_settings
-from raftdiff.loop.folder.resume import check_unused
+from raftdiff.loop.resume import check_unused
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.planning.memory import fit_memory
 from raftdiff.reporting.display import TerminalDisplay
 from raftdiff.reporting.model_card import MODEL_CARD_FILE
 from raftdiff.reporting.tables import build_results_table
-from raftdiff.runtime.distributed import check_shared_folder, detect_lost_peers
-from raftdiff.runtime.programs import get_rank
-from raftdiff.runtime.terminal import Console
+from raftdiff.runtime.processes.distributed import check_shared_folder, detect_lost_peers
+from raftdiff.runtime.processes.programs import get_rank
+from raftdiff.runtime.processes.terminal import Console
 from raftdiff.storage.object_store import download_path
 from raftdiff.storage.remote_copy import fetch_run
 from raftdiff.verdict.verdict import compute_run_verdict

@@ -38,8 +38,8 @@ from raftdiff.pipelines.lora.apply import attach_lora
 from raftdiff.reporting.images import make_image_grid, read_input_images
 from raftdiff.reward_models.outputs import get_pixels, to_pil
 from raftdiff.reward_models.requirements import check_each_prompt_has_reward, describe_coverage
-from raftdiff.runtime.memory import list_modules
-from raftdiff.runtime.terminal import Console
+from raftdiff.runtime.devices.memory import list_modules
+from raftdiff.runtime.processes.terminal import Console
 from raftdiff.storage.file_errors import wrap_os_errors
 from raftdiff.storage.files import write_file
 from raftdiff.verdict.validity import NON_FINITE_REASONS, check_finite

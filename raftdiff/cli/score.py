@@ -18,7 +18,7 @@ from raftdiff.data.user_data import load_texts, read_folder
 from raftdiff.functional.intervals import two_way_interval
 from raftdiff.reward_models.requirements import describe_coverage
 from raftdiff.reward_models.scoring import score_in_batches
-from raftdiff.runtime.terminal import Console, Table
+from raftdiff.runtime.processes.terminal import Console, Table
 from raftdiff.storage.files import write_csv
 
 

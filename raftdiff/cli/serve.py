@@ -11,7 +11,7 @@ from functools import partial
 from raftdiff.config.overrides import read_rewards
 from raftdiff.core.commands import format_pip_install
 from raftdiff.core.errors import ConfigError, MissingExtraError
-from raftdiff.runtime.terminal import Console
+from raftdiff.runtime.processes.terminal import Console
 
 from .options import API_KEY_ENV
 
@@ -32,7 +32,7 @@ def app(args: Namespace, console: Console) -> None:
 
 def reward(args: Namespace, console: Console) -> None:
     """Run `raftdiff serve-reward`."""
-    from raftdiff.runtime.endpoint import LOOPBACK
+    from raftdiff.runtime.network.endpoint import LOOPBACK
 
     key = os.environ.get(API_KEY_ENV, "").strip()
     if args.host not in LOOPBACK and not key:

@@ -8,7 +8,7 @@ from datetime import datetime
 from raftdiff.config.loading import PRESETS_DIR, dump_config, list_presets
 from raftdiff.core.commands import format_command
 from raftdiff.core.registry import ALGORITHMS, JUDGES, POLICIES, REWARDS
-from raftdiff.runtime.terminal import Console, Table
+from raftdiff.runtime.processes.terminal import Console, Table
 
 
 def list_plugins(args: Namespace, console: Console) -> None:

@@ -8,10 +8,10 @@ from dataclasses import replace
 
 from raftdiff.core.types import CAPTION_WITHOUT_TRIGGER, Prompt
 from raftdiff.functional.seeds import iter_round_prompts
-from raftdiff.runtime.distributed import rank_slice
-from raftdiff.runtime.memory import OffloadManager
+from raftdiff.runtime.devices.memory import OffloadManager
+from raftdiff.runtime.processes.distributed import rank_slice
+from raftdiff.stages.generation import make_jobs_without_trigger
 
-from .generation import make_jobs_without_trigger
 from .run import Run, RunContext
 
 MAX_PROMPTS = 1024  # limits the wait for the first round; they take 4 GB of disk for FLUX.1

@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from raftdiff.core.errors import DataError
 from raftdiff.core.reward_history import RewardHistory
 from raftdiff.core.types import Phase, Prompt, RoundReport
+from raftdiff.stages.generation import list_stored_jobs, make_round_jobs
+from raftdiff.stages.sampling import choose_prompts
 from raftdiff.storage.file_errors import RESTORE_HINT
 
 from . import early_stopping, time_limit
-from .generation import list_stored_jobs, make_round_jobs
 from .run import RunContext
-from .sampling import choose_prompts
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,23 +7,23 @@ from collections.abc import Sequence
 from raftdiff.core.reward_history import RewardHistory
 from raftdiff.core.types import Group, RoundReport, Sample
 from raftdiff.reporting.result import Result
-from raftdiff.runtime.batches import explain_out_of_memory
-from raftdiff.runtime.hub_kernels import block_hub_kernels
-from raftdiff.runtime.torch_state import default_torch_state
+from raftdiff.runtime.devices.batches import explain_out_of_memory
+from raftdiff.runtime.devices.torch_state import default_torch_state
+from raftdiff.runtime.network.hub_kernels import block_hub_kernels
+from raftdiff.stages.log_ratios import add_log_ratios
+from raftdiff.stages.sampling import sample_candidates
+from raftdiff.stages.scoring import score_groups
+from raftdiff.stages.stored_scores import group_scored_samples
 from raftdiff.storage.metrics import read_metrics
 
 from .evaluation.interim import evaluate_base
 from .evaluation_schedule import complete_last_report, evaluate_if_due
 from .folder import publishing
 from .folder.new_run_advice import check_run_format, explain_new_run
-from .folder.resume import back_up_run, explain_how_to_resume, start_or_resume
-from .log_ratios import add_log_ratios
 from .prompt_encoding import encode_prompts_ahead
+from .resume import back_up_run, explain_how_to_resume, start_or_resume
 from .round_plans import RoundPlan, plan_rounds
 from .run import Run, RunContext, open_run
-from .sampling import sample_candidates
-from .scoring import score_groups
-from .stored_scores import group_scored_samples
 from .time_left import show_time_left
 from .train_stage import update_policy
 

@@ -21,11 +21,15 @@ from raftdiff.core.references import ReferenceReward
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Example, Prompt, Sample
 from raftdiff.reporting.tracking import Tracker
-from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.checks import CheckLog
 from raftdiff.runtime.cost_tracker import CostTracker, TimeBudget
-from raftdiff.runtime.distributed import detect_lost_peers
-from raftdiff.runtime.interrupts import StopRequest, handle_stop_signals
+from raftdiff.runtime.devices.batches import AdaptiveBatcher
+from raftdiff.runtime.processes.distributed import detect_lost_peers
+from raftdiff.runtime.processes.interrupts import StopRequest, handle_stop_signals
+from raftdiff.stages.base_cache import cache_base_images
+from raftdiff.stages.context import Context, Display, LoggingDisplay
+from raftdiff.stages.evaluate import load_base_samples
+from raftdiff.stages.generation import make_held_out_jobs
 from raftdiff.storage.cache import Cache
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.lock import RunLock
@@ -33,11 +37,6 @@ from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.samples import SampleStore
 from raftdiff.training.drift import make_probe_batcher
 from raftdiff.training.learner import Learner
-
-from .context import Context, Display, LoggingDisplay
-from .evaluation.base_cache import cache_base_images
-from .evaluation.evaluate import load_base_samples
-from .generation import make_held_out_jobs
 
 MAX_REPORT_TIME_FRACTION = 0.05  # of a run's time; the report covers all rounds, so it takes longer after each
 

@@ -9,12 +9,12 @@ import numpy as np
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Example, Group, Sample, ScoredSample
 from raftdiff.functional.selection import compute_mix_counts
+from raftdiff.stages.generation import make_round_jobs
+from raftdiff.stages.stored_scores import group_scored_samples
 from raftdiff.storage.samples import SampleStore
 
-from .generation import make_round_jobs
 from .round_plans import RoundPlan
 from .run import Run, RunContext
-from .stored_scores import group_scored_samples
 
 
 def record_and_mix(context: RunContext, plan: RoundPlan, selected: Sequence[Example]) -> Sequence[Example]:

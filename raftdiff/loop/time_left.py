@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from raftdiff.core.types import FinalPart, PairedEvaluation, RoundReport
 from raftdiff.runtime.cost_tracker import count_training_passes
+from raftdiff.stages.generation import make_jobs_without_trigger
 from raftdiff.verdict.evaluation import count_samples
 from raftdiff.verdict.sequential import (
     choose_next_look,
@@ -19,7 +20,6 @@ from raftdiff.verdict.sequential import (
 )
 
 from .budget import count_full_size_ratio, count_look_samples
-from .generation import make_jobs_without_trigger
 from .run import Run
 
 MARGIN = 0.05  # of a run's time, for checkpoints, the export and the report

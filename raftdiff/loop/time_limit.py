@@ -11,11 +11,11 @@ import time
 from collections.abc import Sequence
 
 from raftdiff.core.types import Phase, Prompt, RoundReport
-from raftdiff.runtime.distributed import broadcast
+from raftdiff.runtime.processes.distributed import broadcast
+from raftdiff.stages.generation import list_stored_jobs, make_round_jobs
 
 from .early_stopping import Decision
 from .folder.checkpointing import save_checkpoint
-from .generation import list_stored_jobs, make_round_jobs
 from .run import Run, RunContext
 from .time_left import MARGIN, count_final_samples, count_interim_samples, estimate_sample_seconds, list_first_looks
 

@@ -22,14 +22,14 @@ from raftdiff.core.types import Example, Group, Moments, RoundReport, Sample, Sc
 from raftdiff.functional.seeds import choose_round_prompts
 from raftdiff.reward_models.batch_dependence import check_batch_dependence
 from raftdiff.reward_models.scoring import compute_differentiable_reward, score_in_batches
-from raftdiff.runtime.batches import is_out_of_memory
 from raftdiff.runtime.checks import Check, report_check
-from raftdiff.runtime.distributed import any_process, detect_lost_peers
+from raftdiff.runtime.devices.batches import is_out_of_memory
 from raftdiff.runtime.isolation import copy_with_state, fork_global_rngs
+from raftdiff.runtime.processes.distributed import any_process, detect_lost_peers
+from raftdiff.stages.generation import make_held_out_jobs, make_round_jobs, sample_rollouts
 from raftdiff.training.learner import Learner
 from raftdiff.verdict.validity import check_finite
 
-from .generation import make_held_out_jobs, make_round_jobs, sample_rollouts
 from .run import Run
 from .selection import group_jobs
 

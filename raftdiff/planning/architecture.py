@@ -14,7 +14,7 @@ import yaml
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.pipelines.diffusion.loading import build_empty_components, resolve_config_path
-from raftdiff.runtime.downloads import find_cached_model_index
+from raftdiff.runtime.network.downloads import find_cached_model_index
 
 KNOWN_ARCHITECTURES = yaml.safe_load(Path(__file__).with_name("architectures.yaml").read_text(encoding="utf-8"))
 DEFAULT_RESOLUTION = 1024  # pixels, for models whose configuration has no size

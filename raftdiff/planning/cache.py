@@ -24,8 +24,8 @@ from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.core.registry import MODELS, REWARDS
 from raftdiff.core.reward import ModelSize, Reward
-from raftdiff.runtime.downloads import find_cached_model_index
-from raftdiff.runtime.xformers_setup import check_xformers_import
+from raftdiff.runtime.devices.xformers_setup import check_xformers_import
+from raftdiff.runtime.network.downloads import find_cached_model_index
 from raftdiff.storage.cache_paths import get_cache_path
 from raftdiff.storage.files import write_file
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from raftdiff.loop.budget import count_full_size_samples
 from raftdiff.reporting.formatting import format_estimate
-from raftdiff.runtime.terminal import Console, Table
+from raftdiff.runtime.processes.terminal import Console, Table
 
 from .plan import MEASUREMENT_STAGES, Plan
 from .summary import list_warnings

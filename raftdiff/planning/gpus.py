@@ -126,7 +126,7 @@ def _measure_current_gpu() -> GpuSpec:
     import torch
     from torch.utils.benchmark import Timer
 
-    from raftdiff.runtime.precision import DTYPES, resolve_dtype
+    from raftdiff.runtime.devices.precision import DTYPES, resolve_dtype
 
     name = f"this {torch.cuda.get_device_name()}"
     memory = torch.cuda.get_device_properties().total_memory

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, cast
 import torch
 
 from raftdiff.loop.run import Run
-from raftdiff.runtime.distributed import all_gather
-from raftdiff.runtime.sharding import should_shard
+from raftdiff.runtime.processes.distributed import all_gather
+from raftdiff.runtime.processes.sharding import should_shard
 
 from .estimate import estimate_resources
 

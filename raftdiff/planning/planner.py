@@ -10,8 +10,8 @@ from raftdiff.assembly.resolve import create_algorithm, resolve
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
-from raftdiff.runtime.hub_kernels import block_hub_kernels
-from raftdiff.runtime.import_warnings import suppress_import_warnings
+from raftdiff.runtime.network.hub_kernels import block_hub_kernels
+from raftdiff.runtime.processes.import_warnings import suppress_import_warnings
 
 from .cache import check_rewards_cached, inspect_pipeline_cached
 from .gpus import DEFAULT_GPU, detect_local_gpu, find_gpu

@@ -21,7 +21,7 @@ from raftdiff.pipelines.diffusion.tiled_backward import list_tiles
 from raftdiff.pipelines.lora.layers import merge_in_forward, use_in_place_layers
 from raftdiff.pipelines.lora.lora import build_lora_config, lora_enabled
 from raftdiff.runtime import _compat
-from raftdiff.runtime.precision import DTYPES
+from raftdiff.runtime.devices.precision import DTYPES
 
 from .architecture import (
     UnknownArchitectureError,

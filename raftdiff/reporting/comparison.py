@@ -12,7 +12,7 @@ import numpy as np
 
 from raftdiff.core.types import Interval, Json
 from raftdiff.functional.intervals import seeds_interval
-from raftdiff.runtime.terminal import Table
+from raftdiff.runtime.processes.terminal import Table
 from raftdiff.storage.files import write_file
 
 from .formatting import MISSING_VALUE, format_interval

@@ -20,7 +20,7 @@ from rich.progress_bar import ProgressBar
 from raftdiff.config.schema import AUTO, RunConfig
 from raftdiff.core.errors import StorageError
 from raftdiff.core.types import Evaluation, RoundReport
-from raftdiff.runtime.terminal import Console, Table, to_literal_text
+from raftdiff.runtime.processes.terminal import Console, Table, to_literal_text
 from raftdiff.storage.files import write_file
 from raftdiff.verdict.evaluation import HELD_OUT_PAIRS, count_samples
 
@@ -87,7 +87,7 @@ class _WarningCollector(logging.Handler):
 
 
 class TerminalDisplay:
-    """A `raftdiff.loop.context.Display` for a terminal. As a context manager, it refreshes itself in the background.
+    """A `raftdiff.stages.context.Display` for a terminal. As a context manager, it refreshes itself in the background.
 
     Args:
         console: where to print. If it is a file or a pipe, it gets a line now and then instead of a bar.

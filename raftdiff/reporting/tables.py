@@ -9,7 +9,7 @@ from itertools import groupby
 from typing import Literal
 
 from raftdiff.core.types import Evaluation, Interval, Modality
-from raftdiff.runtime.terminal import Table, to_literal_text
+from raftdiff.runtime.processes.terminal import Table, to_literal_text
 from raftdiff.verdict.evaluation import HELD_OUT_PAIRS, PREDICTION_NORM, TRUNCATED
 
 from .formatting import MISSING_VALUE, choose_decimals, format_interval, format_number

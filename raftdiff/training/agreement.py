@@ -20,7 +20,7 @@ import torch
 from raftdiff.core.policy import ImagePolicy
 from raftdiff.core.types import Example, Group, Sample, TrainingNoise
 from raftdiff.functional.selection import pair_by_gap, rank_group, reward_key
-from raftdiff.runtime.batches import AdaptiveBatcher, group_indices
+from raftdiff.runtime.devices.batches import AdaptiveBatcher, group_indices
 from raftdiff.storage.sample_shards import read_tensors
 
 MAX_PAIRS = 32  # each costs two passes, in every process

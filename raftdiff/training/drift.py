@@ -26,8 +26,8 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import FP32_ROUNDING, ImagePolicy, Policy, TextPolicy
 from raftdiff.core.types import Sample, TrainingNoise
 from raftdiff.functional.losses import kl_estimate, mean_square
-from raftdiff.runtime.batches import AdaptiveBatcher, group_indices
-from raftdiff.runtime.sharding import should_shard
+from raftdiff.runtime.devices.batches import AdaptiveBatcher, group_indices
+from raftdiff.runtime.processes.sharding import should_shard
 from raftdiff.storage.sample_shards import read_tensors
 
 from .step_size import NUM_NOISE_BANDS

@@ -20,9 +20,9 @@ from raftdiff.core.policy import ImagePolicy, Policy, TextPolicy
 from raftdiff.core.reward_history import RewardHistory
 from raftdiff.core.types import Example, Group, Phase, Sample
 from raftdiff.functional.selection import find_tied_prompts
-from raftdiff.runtime.batches import AdaptiveBatcher
-from raftdiff.runtime.distributed import all_reduce_mean
-from raftdiff.runtime.torch_state import default_torch_state
+from raftdiff.runtime.devices.batches import AdaptiveBatcher
+from raftdiff.runtime.devices.torch_state import default_torch_state
+from raftdiff.runtime.processes.distributed import all_reduce_mean
 from raftdiff.storage.safetensors_files import publish_safetensors, write_safetensors
 
 from .agreement import choose_pairs, measure_agreement

@@ -19,7 +19,7 @@ from raftdiff.config.recipes import DEFAULTS, TARGET_DRIFTS
 from raftdiff.config.schema import TrainingConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
-from raftdiff.runtime.optimizer import INITIAL_LEARNING_RATE, get_initial_learning_rate
+from raftdiff.runtime.devices.optimizer import INITIAL_LEARNING_RATE, get_initial_learning_rate
 
 # -- how far a round should go ----------------------------------------------------------------------------------------
 

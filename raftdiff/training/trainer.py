@@ -24,12 +24,17 @@ from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import TrainingError, WeightsError
 from raftdiff.core.policy import Policy
 from raftdiff.core.types import Batch, Example, Sample, TrainingNoise
-from raftdiff.runtime.batches import group_indices, halve_batch_size, is_out_of_memory
-from raftdiff.runtime.distributed import all_reduce_gradients, all_reduce_mean, all_reduce_metrics, any_process
+from raftdiff.runtime.devices.batches import group_indices, halve_batch_size, is_out_of_memory
+from raftdiff.runtime.devices.memory import to_device
+from raftdiff.runtime.devices.optimizer import build_optimizer, get_optimizer_tensors, load_optimizer_tensors
 from raftdiff.runtime.isolation import seed_torch_rngs
-from raftdiff.runtime.memory import to_device
-from raftdiff.runtime.optimizer import build_optimizer, get_optimizer_tensors, load_optimizer_tensors
-from raftdiff.runtime.sharding import gather_to_cpu, should_shard, swap_parameters
+from raftdiff.runtime.processes.distributed import (
+    all_reduce_gradients,
+    all_reduce_mean,
+    all_reduce_metrics,
+    any_process,
+)
+from raftdiff.runtime.processes.sharding import gather_to_cpu, should_shard, swap_parameters
 from raftdiff.storage.sample_shards import read_examples
 from raftdiff.verdict.advice import format_settings, scale_step_size
 

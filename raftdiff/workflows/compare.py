@@ -24,7 +24,7 @@ from raftdiff.loop.run import Run
 from raftdiff.reporting.comparison import write_results
 from raftdiff.reporting.comparison_report import write_comparison_report
 from raftdiff.reporting.outcomes import Comparison, RunOutcome, read_outcome, summarize_methods
-from raftdiff.runtime.interrupts import Interrupted
+from raftdiff.runtime.processes.interrupts import Interrupted
 from raftdiff.storage.metrics import needs_resume
 from raftdiff.storage.samples import open_baseline_store, open_evaluation_store
 

@@ -28,9 +28,9 @@ from raftdiff.loop.folder.fingerprints import check_same_examples, check_same_in
 from raftdiff.loop.folder.initial_lora import restore_initial_lora
 from raftdiff.loop.run import Run
 from raftdiff.runtime import _compat
-from raftdiff.runtime.hub_kernels import block_hub_kernels
-from raftdiff.runtime.sharding import is_sharded
-from raftdiff.runtime.torch_state import default_torch_state
+from raftdiff.runtime.devices.torch_state import default_torch_state
+from raftdiff.runtime.network.hub_kernels import block_hub_kernels
+from raftdiff.runtime.processes.sharding import is_sharded
 from raftdiff.storage.blind_votes import read_blind_test
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.manifests import is_intact

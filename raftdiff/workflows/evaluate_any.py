@@ -28,7 +28,6 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward, WeightedReward
 from raftdiff.core.types import PairedEvaluation, Prompt
 from raftdiff.data.prompts import PromptSource
-from raftdiff.loop.context import Context, Display
 from raftdiff.loop.evaluation.final_evaluation import FinalEvaluation
 from raftdiff.loop.evaluation.references import set_reward_baselines
 from raftdiff.loop.trial import check_rewards_score_alone
@@ -39,10 +38,11 @@ from raftdiff.reward_models.requirements import (
     describe_coverage,
     list_columns,
 )
-from raftdiff.runtime.batches import explain_out_of_memory
 from raftdiff.runtime.checks import CheckLog
-from raftdiff.runtime.distributed import detect_lost_peers, shared_temporary_directory
-from raftdiff.runtime.interrupts import handle_stop_signals
+from raftdiff.runtime.devices.batches import explain_out_of_memory
+from raftdiff.runtime.processes.distributed import detect_lost_peers, shared_temporary_directory
+from raftdiff.runtime.processes.interrupts import handle_stop_signals
+from raftdiff.stages.context import Context, Display
 from raftdiff.storage.file_errors import wrap_os_errors
 from raftdiff.training.drift import make_probe_batcher
 from raftdiff.verdict.history import History
@@ -198,7 +198,7 @@ def _load_policy(lora: LoraSource, config: RunConfig, device: str) -> LoraSample
     from raftdiff.pipelines.lora.lora import inject_frozen_lora, list_adapters
     from raftdiff.pipelines.lora.names import group_by_component
     from raftdiff.pipelines.lora.read import read_lora
-    from raftdiff.runtime.memory import list_modules, list_text_encoders
+    from raftdiff.runtime.devices.memory import list_modules, list_text_encoders
 
     pipeline = load_model(config.model, device) if lora.pipeline is None else lora.pipeline
     weights = {}

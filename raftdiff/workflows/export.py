@@ -38,10 +38,10 @@ from raftdiff.reporting.model_card import (
     format_skipped_layers,
 )
 from raftdiff.reporting.sidecars import write_sidecars
-from raftdiff.runtime.hub_kernels import block_hub_kernels
-from raftdiff.runtime.memory import list_modules
-from raftdiff.runtime.precision import DTYPES
-from raftdiff.runtime.torch_state import default_torch_state
+from raftdiff.runtime.devices.memory import list_modules
+from raftdiff.runtime.devices.precision import DTYPES
+from raftdiff.runtime.devices.torch_state import default_torch_state
+from raftdiff.runtime.network.hub_kernels import block_hub_kernels
 from raftdiff.storage.file_errors import wrap_os_errors
 from raftdiff.storage.files import write_file
 from raftdiff.storage.manifests import MANIFEST, is_intact, publish_folder, read_meta

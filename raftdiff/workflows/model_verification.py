@@ -10,7 +10,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import truncate
 from raftdiff.core.types import Sample
 from raftdiff.loop.folder.fingerprints import find_changed_components
-from raftdiff.runtime.precision import DTYPES
+from raftdiff.runtime.devices.precision import DTYPES
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.sample_shards import read_tensors
 from raftdiff.storage.samples import open_evaluation_store

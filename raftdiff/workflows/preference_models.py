@@ -38,8 +38,8 @@ from raftdiff.reward_models.preferences.training import (
     compute_score_differences,
     train_preference_model,
 )
-from raftdiff.runtime.hub_kernels import block_hub_kernels
-from raftdiff.runtime.torch_state import default_torch_state
+from raftdiff.runtime.devices.torch_state import default_torch_state
+from raftdiff.runtime.network.hub_kernels import block_hub_kernels
 from raftdiff.storage.file_errors import check_writable
 from raftdiff.storage.files import write_file
 

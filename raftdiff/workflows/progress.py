@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 
 from raftdiff.config.schema import RunConfig
-from raftdiff.loop.context import Display, LoggingDisplay
+from raftdiff.stages.context import Display, LoggingDisplay
 
 DisplayFactory = Callable[[RunConfig], AbstractContextManager[Display]]
 """A function that creates the progress display of a run, such as `raftdiff.create_display`."""

@@ -15,7 +15,7 @@ from transformers import AutoConfig
 from raftdiff.config.schema import Dtype
 from raftdiff.core.registry import model_path
 from raftdiff.reward_models.pretrained import is_hub_id, load_pretrained, parse_dtype
-from raftdiff.runtime.memory import stop_offloading
+from raftdiff.runtime.devices.memory import stop_offloading
 from raftdiff.storage.cache_paths import describe_file
 
 from .models import ClipEncoder, ImageEncoder, OpenClipEncoder, TransformersClipEncoder, VisionEncoder

@@ -32,8 +32,8 @@ from raftdiff.reward_models.pretrained import (
     load_tokenizer,
     parse_dtype,
 )
-from raftdiff.runtime.batches import AdaptiveBatcher
-from raftdiff.runtime.downloads import check_download
+from raftdiff.runtime.devices.batches import AdaptiveBatcher
+from raftdiff.runtime.network.downloads import check_download
 
 from .preprocessing import Preprocessing, Resize, read_processor
 

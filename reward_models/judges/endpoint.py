@@ -21,8 +21,8 @@ from raftdiff.config.schema import PositiveInt, ServerConfig
 from raftdiff.core.errors import ConfigError, StorageError
 from raftdiff.core.types import Json
 from raftdiff.data.images import to_tensor
-from raftdiff.runtime.chat_completions import DISABLE_THINKING, read_chat_reply
-from raftdiff.runtime.endpoint import Endpoint, RejectedProbeError, RequestError
+from raftdiff.runtime.network.chat_completions import DISABLE_THINKING, read_chat_reply
+from raftdiff.runtime.network.endpoint import Endpoint, RejectedProbeError, RequestError
 from raftdiff.storage.cache_paths import get_cache_path
 from raftdiff.storage.database import Database
 from raftdiff.storage.images import to_png

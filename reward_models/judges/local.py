@@ -16,8 +16,8 @@ from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.suggestions import suggest_name
 from raftdiff.reward_models.pretrained import describe_source, load_model, load_pretrained
-from raftdiff.runtime.batches import AdaptiveBatcher, group_indices
-from raftdiff.runtime.chat_completions import THINK_START, split_thinking
+from raftdiff.runtime.devices.batches import AdaptiveBatcher, group_indices
+from raftdiff.runtime.network.chat_completions import THINK_START, split_thinking
 
 from .judge import Answer, ModelJudge, Question
 

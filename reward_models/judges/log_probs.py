@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from raftdiff.core.types import Json
-from raftdiff.runtime.endpoint import RequestError
+from raftdiff.runtime.network.endpoint import RequestError
 
 from .judge import Answer
 

@@ -25,7 +25,7 @@ from raftdiff.reward_models.encoders import load_clip_encoder
 from raftdiff.reward_models.pretrained import load_pretrained, load_tokenizer, parse_dtype
 from raftdiff.reward_models.scoring import make_batcher
 from raftdiff.reward_models.text.reward_model import RewardModel
-from raftdiff.runtime.batches import AdaptiveBatcher
+from raftdiff.runtime.devices.batches import AdaptiveBatcher
 from raftdiff.storage.manifests import publish_folder
 
 from .config import PreferenceTrainingConfig

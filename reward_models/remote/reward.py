@@ -31,7 +31,7 @@ from raftdiff.core.types import InputImage, Json, Message, Prompt, Sample
 from raftdiff.data.images import decode_image, to_tensor
 from raftdiff.data.input_images import store_input_image
 from raftdiff.reward_models import outputs
-from raftdiff.runtime.endpoint import Endpoint, RequestError
+from raftdiff.runtime.network.endpoint import Endpoint, RequestError
 from raftdiff.storage.images import read_image_bytes, to_png
 
 PROTOCOL_VERSION = 3

@@ -20,7 +20,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Batch, Example, Group, Phase, Prompt, Sample, ScoredSample
-from raftdiff.runtime.sharding import swap_parameters
+from raftdiff.runtime.processes.sharding import swap_parameters
 from support.algorithms import make_raft
 from support.tiny_runs import PROMPTS, Denoiser, Redness, make_pipeline_run, make_tiny_config, make_tiny_pipeline
 

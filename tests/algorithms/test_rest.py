@@ -34,7 +34,7 @@ from raftdiff.core.types import (
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.language.policy import LanguagePolicy
-from raftdiff.runtime.interrupts import Interrupted
+from raftdiff.runtime.processes.interrupts import Interrupted
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.samples import SampleStore
 from support.algorithms import IMITATION_OPTIONS, make_raft, make_rest

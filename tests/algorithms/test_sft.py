@@ -14,9 +14,9 @@ from PIL import Image
 from raftdiff.algorithms.sft import Sft
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Batch, Example, Phase, Prompt, Sample, TrainingNoise
-from raftdiff.loop.context import LoggingDisplay
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.runtime.interrupts import Interrupted
+from raftdiff.runtime.processes.interrupts import Interrupted
+from raftdiff.stages.context import LoggingDisplay
 from raftdiff.storage.samples import SampleStore
 from support.tiny_runs import (
     RecordingDisplay,

@@ -45,7 +45,7 @@ from raftdiff.app.security import (
 from raftdiff.app.server import AppConfig, serve
 from raftdiff.app.workspace import Workspace
 from raftdiff.core.errors import ConfigError, StorageError
-from raftdiff.runtime.interrupts import Interrupted
+from raftdiff.runtime.processes.interrupts import Interrupted
 from support.timeouts import HANG_TIMEOUT_S
 from support.tiny_app import make_run, read_votes, save_model, serve_app
 

@@ -275,7 +275,9 @@ def test_live_estimate_skips_very_large_runs(tab, key):
     assert "too large" in tab._render_estimate(fill(tab, **{key: "1025"}))
 
 
-WAIT_FOR_STOP = "import time; from raftdiff.runtime import interrupts; interrupts.watch_stop_file(); time.sleep(60)"
+WAIT_FOR_STOP = (
+    "import time; from raftdiff.runtime.processes import interrupts; interrupts.watch_stop_file(); time.sleep(60)"
+)
 
 
 @pytest.fixture

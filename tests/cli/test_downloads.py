@@ -13,7 +13,7 @@ from transformers import ViTConfig, ViTForImageClassification, ViTImageProcessor
 
 from raftdiff.config.loading import dump_config, dump_saved_config, load_config
 from raftdiff.config.overrides import override_config
-from raftdiff.runtime.downloads import warn_once_on_hub_outage
+from raftdiff.runtime.network.downloads import warn_once_on_hub_outage
 from support.cli import run_cli, run_cli_failing
 from support.disk import limit_file_size
 from support.hub import FakeHub, serve_hub

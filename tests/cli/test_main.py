@@ -161,7 +161,7 @@ def test_version_matches_package():
 @pytest.mark.integration
 def test_distributed_output_is_main_process_only_except_errors(write_run_config, monkeypatch):
     path = write_run_config()
-    monkeypatch.setattr("raftdiff.runtime.programs.LAUNCHER_TIMEOUT_S", 0)
+    monkeypatch.setattr("raftdiff.runtime.processes.programs.LAUNCHER_TIMEOUT_S", 0)
     monkeypatch.setenv("RANK", "1")
     result = run_cli("train", path)
     assert (result.code, result.out, result.err) == (0, "", "")

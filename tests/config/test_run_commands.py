@@ -8,7 +8,7 @@ from raftdiff.config.loading import dump_saved_config
 from raftdiff.config.run_commands import format_resume
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError, ResumeError
-from raftdiff.loop.folder.resume import check_unused
+from raftdiff.loop.resume import check_unused
 from raftdiff.storage.metrics import read_metrics
 
 

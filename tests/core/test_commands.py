@@ -14,7 +14,7 @@ import pytest
 
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.commands import format_command, format_pip_install
-from raftdiff.runtime.terminal import LogHandler
+from raftdiff.runtime.processes.terminal import LogHandler
 
 ROOT = Path(__file__).parents[2]
 # A command that is followed by a value (`{}` or `%s`), or by a quote that cmd does not know.

@@ -23,7 +23,7 @@ from raftdiff.functional.objectives import (
     soft_max_min,
     update_moments,
 )
-from raftdiff.loop.stored_scores import group_scored_samples
+from raftdiff.stages.stored_scores import group_scored_samples
 
 
 def softplus(z: float) -> float:

@@ -28,7 +28,7 @@ from raftdiff.core.errors import escape_control_characters
 from raftdiff.pipelines.language.served import parse_completion
 from raftdiff.principles import Principle
 from raftdiff.reward_models.judges.endpoint import PROBE_MESSAGES, EndpointJudge
-from raftdiff.runtime.endpoint import Endpoint, RequestError
+from raftdiff.runtime.network.endpoint import Endpoint, RequestError
 from support.fuzzing import TEXTS, allow_clear_error, corrupted, json_files, rarely, splices, temporary_folder
 from support.timeouts import HANG_TIMEOUT_S
 

@@ -68,7 +68,7 @@ def test_unconditional_photo_demo(download, tmp_path, monkeypatch, task):
 
 def test_subject_experiment(download, tmp_path, monkeypatch):
     [*map(download, ("google/siglip-base-patch16-224", "facebook/dinov2-small"))]
-    monkeypatch.setattr("raftdiff.loop.generation.NUM_BASELINE_SAMPLES", 2)
+    monkeypatch.setattr("raftdiff.stages.generation.NUM_BASELINE_SAMPLES", 2)
     monkeypatch.setattr(subject, "NUM_EXAMPLES", 5)
     monkeypatch.setitem(subject.FIRST_STAGE, "rings", {"steps": 2})
     prompts = subject.CASES["rings"]["prompts"]

@@ -18,7 +18,7 @@ from raftdiff.core.types import Prompt, Sample
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.reward_models.function import FunctionReward
-from raftdiff.runtime.interrupts import Interrupted
+from raftdiff.runtime.processes.interrupts import Interrupted
 from raftdiff.storage.samples import SampleStore
 from support.timeouts import HANG_TIMEOUT_S
 from support.tiny_runs import ThreeWeights, make_three_weights_run, make_tiny_config, read_exported_adapter, redness

@@ -18,12 +18,12 @@ from raftdiff.core.references import NUM_BASELINE_SAMPLES
 from raftdiff.core.reward import Features, Reward, WeightedReward
 from raftdiff.core.types import Sample
 from raftdiff.loop.evaluation.interim import evaluate_base
-from raftdiff.loop.generation import make_round_jobs, run_jobs
-from raftdiff.loop.reward_values import compute_reward_values
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run, RunContext
 from raftdiff.reporting.images import view_sample
-from raftdiff.runtime.interrupts import StopRequest
+from raftdiff.runtime.processes.interrupts import StopRequest
+from raftdiff.stages.generation import make_round_jobs, run_jobs
+from raftdiff.stages.reward_values import compute_reward_values
 from raftdiff.storage import prefetch, sample_shards
 from raftdiff.storage.images import from_png, to_png
 from raftdiff.storage.reference_matches import MatchStore

@@ -24,14 +24,14 @@ from raftdiff.assembly.build import build
 from raftdiff.config.schema import AdapterConfig, TrainingConfig
 from raftdiff.core.errors import ConfigError, DataError, ScoringError
 from raftdiff.core.types import Example, Prompt
-from raftdiff.loop.reward_values import compute_reward_values
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import RunContext
 from raftdiff.pipelines.diffusion.memory_savers import offload_components
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.reward_models.function import FunctionReward
-from raftdiff.runtime.interrupts import Interrupted, StopRequest
-from raftdiff.runtime.sharding import shard_model
+from raftdiff.runtime.processes.interrupts import Interrupted, StopRequest
+from raftdiff.runtime.processes.sharding import shard_model
+from raftdiff.stages.reward_values import compute_reward_values
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.samples import SampleStore
 from support.algorithms import make_learner, make_raft

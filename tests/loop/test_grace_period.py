@@ -10,8 +10,8 @@ import pytest
 from fsspec.implementations.local import LocalFileSystem
 
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.runtime import interrupts
-from raftdiff.runtime.interrupts import Interrupted
+from raftdiff.runtime.processes import interrupts
+from raftdiff.runtime.processes.interrupts import Interrupted
 from raftdiff.storage.checkpoints import CheckpointManager
 from support.tiny_runs import RecordingDisplay, ThreeWeights, make_three_weights_run, make_tiny_config
 

@@ -18,11 +18,11 @@ from raftdiff.config.schema import RewardConfig
 from raftdiff.core.reward import WeightedReward
 from raftdiff.functional import objectives
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.loop.stored_scores import build_combination, load_scores
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.tables import build_metric_rows
 from raftdiff.reward_models.function import FunctionReward
-from raftdiff.runtime.interrupts import Interrupted
+from raftdiff.runtime.processes.interrupts import Interrupted
+from raftdiff.stages.stored_scores import build_combination, load_scores
 from raftdiff.storage.samples import SampleStore
 from support.tiny_runs import RecordingDisplay, make_three_weights_run, make_tiny_config, read_exported_adapter, redness
 

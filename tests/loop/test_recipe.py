@@ -31,7 +31,7 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.reward_models.scoring import compute_differentiable_reward
-from raftdiff.runtime.interrupts import Interrupted
+from raftdiff.runtime.processes.interrupts import Interrupted
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.training.drift import ImageDriftProbe
 from support.algorithms import make_rest

@@ -34,13 +34,13 @@ from raftdiff.core.errors import (
     WeightsError,
 )
 from raftdiff.core.types import Example, Prompt, Sample
-from raftdiff.loop.evaluation.evaluate import evaluate
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.reward_models.image_stats import JpegReward
-from raftdiff.runtime import interrupts
-from raftdiff.runtime.interrupts import Interrupted
+from raftdiff.runtime.processes import interrupts
+from raftdiff.runtime.processes.interrupts import Interrupted
+from raftdiff.stages.evaluate import evaluate
 from raftdiff.storage import checkpoints as checkpoint
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.lock import RunLock

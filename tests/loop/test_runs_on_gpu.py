@@ -17,8 +17,8 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import ALGORITHMS
 from raftdiff.reporting.result import Result
 from raftdiff.reward_models.clip import ClipReward
-from raftdiff.runtime.interrupts import Interrupted
-from raftdiff.runtime.precision import DTYPES
+from raftdiff.runtime.devices.precision import DTYPES
+from raftdiff.runtime.processes.interrupts import Interrupted
 from raftdiff.storage.samples import SampleStore
 from support import tiny_text
 from support.gpu import (

@@ -31,7 +31,7 @@ from raftdiff.planning.probe import build_measured_plan
 from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.reporting.model_card import escape_markdown
 from raftdiff.reporting.result import Result
-from raftdiff.runtime.interrupts import Interrupted
+from raftdiff.runtime.processes.interrupts import Interrupted
 from raftdiff.storage.samples import SampleStore
 from raftdiff.verdict.diversity import compute_diversity, distinct_2, text_distance
 from raftdiff.workflows.compare import compare_methods

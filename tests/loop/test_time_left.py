@@ -13,10 +13,10 @@ from raftdiff.assembly.build import build
 from raftdiff.config.comparison import merge_settings
 from raftdiff.config.loading import load_preset, parse_config
 from raftdiff.core.types import Prompt, StageCost
-from raftdiff.loop.context import LoggingDisplay
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.time_left import count_interim_samples, estimate_sample_seconds
 from raftdiff.reporting.progress import ROUND_STAGES, RUN_STAGES
+from raftdiff.stages.context import LoggingDisplay
 from support.tiny_runs import SlowWeights, make_pipeline_run, make_three_weights_run, make_tiny_config
 
 pytestmark = pytest.mark.integration

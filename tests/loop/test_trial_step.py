@@ -84,7 +84,7 @@ def test_run_is_same_without_trial(modality: str, tmp_path: Path, monkeypatch):
         return adapter_file.read_bytes(), costs
 
     with_trial = train(tmp_path / "with")
-    monkeypatch.setattr("raftdiff.loop.folder.resume.run_trial_step", lambda run: None)
+    monkeypatch.setattr("raftdiff.loop.resume.run_trial_step", lambda run: None)
     assert with_trial == train(tmp_path / "without")
 
 

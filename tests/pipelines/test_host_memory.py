@@ -23,7 +23,7 @@ PROMPTS = ["a red circle", "a blue square", "a green star"]
 
 @pytest.fixture(autouse=True)
 def map_tiny_weights(tmp_path: Path, monkeypatch):
-    monkeypatch.setattr("raftdiff.runtime.mapped_tensors.MIN_MAPPED_BYTES", 1)
+    monkeypatch.setattr("raftdiff.runtime.devices.mapped_tensors.MIN_MAPPED_BYTES", 1)
     monkeypatch.setattr("huggingface_hub.constants.HF_HOME", str(tmp_path / "hf"))
 
 

@@ -12,7 +12,7 @@ from raftdiff.config.schema import AdapterConfig
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.lora.layers import merge_in_forward, merge_weight, use_in_place_layers
 from raftdiff.runtime import _compat
-from raftdiff.runtime.precision import DTYPES
+from raftdiff.runtime.devices.precision import DTYPES
 from support.gpu import GPU, needs_gpu
 from support.policies import PROMPTS, SEEDS, SIZE, build, perturb_adapter
 

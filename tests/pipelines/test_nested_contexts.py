@@ -6,9 +6,9 @@ import pytest
 import torch
 
 from raftdiff.config.schema import AdapterConfig
-from raftdiff.loop.evaluation.evaluate import evaluate
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.scheduler_patches import record_steps
+from raftdiff.stages.evaluate import evaluate
 from support.families import make_batch, make_policy, perturb_adapter
 from support.rounding import assert_different, assert_same
 from support.tiny_runs import make_tiny_pipeline

@@ -31,7 +31,7 @@ from raftdiff.pipelines.diffusion.configuration import unwrap_compiled
 from raftdiff.pipelines.lora.lora import list_adapters
 from raftdiff.reporting.result import Result
 from raftdiff.reward_models.function import DifferentiableFunction
-from raftdiff.runtime.hub_kernels import block_hub_kernels
+from raftdiff.runtime.network.hub_kernels import block_hub_kernels
 from support.families import make_pipeline, make_prompts
 from support.gpu import (
     CPU,

@@ -349,7 +349,7 @@ def test_offloading_falls_back_to_pageable_memory(tmp_path: Path, monkeypatch, c
 
     result = run()
 
-    warnings = [record for record in caplog.records if record.name == "raftdiff.runtime.memory"]
+    warnings = [record for record in caplog.records if record.name == "raftdiff.runtime.devices.memory"]
     assert [record.levelno for record in warnings] == [logging.WARNING]
     assert torch.equal(flatten_trained_weights(result.folder), flatten_trained_weights(expected.folder))
 

@@ -22,7 +22,7 @@ from raftdiff.pipelines.language.model import LanguageModel
 from raftdiff.pipelines.language.policy import LanguagePolicy
 from raftdiff.pipelines.language.served_policy import ServedPolicy
 from raftdiff.pipelines.lora.apply import load_lora
-from raftdiff.runtime.interrupts import Interrupted
+from raftdiff.runtime.processes.interrupts import Interrupted
 from raftdiff.storage.samples import SampleStore
 from support.rounding import assert_same
 from support.server import serve_replies

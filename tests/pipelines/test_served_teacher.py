@@ -22,7 +22,7 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.language.model import LanguageModel
 from raftdiff.pipelines.language.policy import LanguagePolicy
 from raftdiff.pipelines.language.served import SEED_RANGE, ServedModel
-from raftdiff.runtime.interrupts import Interrupted
+from raftdiff.runtime.processes.interrupts import Interrupted
 from raftdiff.storage.samples import SampleStore
 from support.server import answer_probe, serve_replies
 from support.timeouts import HANG_TIMEOUT_S

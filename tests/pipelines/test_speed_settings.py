@@ -19,7 +19,7 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion import optimization
 from raftdiff.pipelines.diffusion.optimization import compile_denoiser, to_channels_last
 from raftdiff.pipelines.lora.hashing import hash_base_weights
-from raftdiff.runtime.sharding import is_sharded, shard_model
+from raftdiff.runtime.processes.sharding import is_sharded, shard_model
 from support.gpu import GPU, needs_gpu
 from support.policies import build, make_batch, make_policy, perturb_adapter
 from support.rounding import assert_same

@@ -18,7 +18,7 @@ from raftdiff.assembly.build import load_model
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError
 from raftdiff.pipelines.diffusion.configuration import configure_pipeline
-from raftdiff.runtime.precision import DTYPES
+from raftdiff.runtime.devices.precision import DTYPES
 from support import tiny_models
 from support.align import align
 from support.cli import run_cli, run_cli_failing

@@ -21,7 +21,7 @@ from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import load_preset
 from raftdiff.core.errors import TrainingError
 from raftdiff.planning.gpus import find_gpu
-from raftdiff.runtime.interrupts import Interrupted
+from raftdiff.runtime.processes.interrupts import Interrupted
 from support.gpu import needs_gpu, needs_simulation
 from support.timeouts import HANG_TIMEOUT_S
 from support.tiny_runs import RecordingDisplay

@@ -8,7 +8,7 @@ import pytest
 from raftdiff.reporting import display as display_module
 from raftdiff.reporting.display import TerminalDisplay
 from raftdiff.reporting.progress import Progress
-from raftdiff.runtime.terminal import Console
+from raftdiff.runtime.processes.terminal import Console
 from support.tiny_runs import make_tiny_config
 
 

@@ -55,7 +55,7 @@ from raftdiff.reward_models.judges.local import LocalJudge
 from raftdiff.reward_models.judges.vision import VqaScoreReward, WrittenScoreReward
 from raftdiff.reward_models.outputs import to_pil
 from raftdiff.reward_models.scoring import score_in_batches
-from raftdiff.runtime import endpoint
+from raftdiff.runtime.network import endpoint
 from raftdiff.shapes.captions import parse_caption
 from raftdiff.shapes.rewards import OracleJudge
 from raftdiff.shapes.scenes import random_scene, render

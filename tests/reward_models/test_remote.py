@@ -27,7 +27,7 @@ from raftdiff.reward_models.remote.reward import PROTOCOL_VERSION, RemoteReward,
 from raftdiff.reward_models.remote.server import create_app
 from raftdiff.reward_models.requirements import find_inapplicable, require_input_images
 from raftdiff.reward_models.text.rules import ExactMatchReward, LengthReward, RepetitionReward
-from raftdiff.runtime.endpoint import Endpoint
+from raftdiff.runtime.network.endpoint import Endpoint
 from support.cli import run_cli_failing
 from support.server import serve_replies
 from support.tiny_runs import make_pipeline_run, make_tiny_config
@@ -143,7 +143,7 @@ def test_outage_behind_proxy_is_not_sample_failure(fault):
 @pytest.mark.integration
 @pytest.mark.parametrize("limit", ["timeout_s", "deadline_s"])
 def test_hung_server_is_not_sample_failure(limit, monkeypatch):
-    monkeypatch.setattr("raftdiff.runtime.endpoint.HEALTH_CHECK_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("raftdiff.runtime.network.endpoint.HEALTH_CHECK_TIMEOUT_S", 0.1)
     with serve_in_thread({"jpeg": JpegReward()}) as url:
         reward = RemoteReward(base_url=url, reward="jpeg", retries=0, **{limit: 2})
     # The system accepts connections for a process that has stopped.

@@ -18,11 +18,11 @@ from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import InputImage, Prompt, Sample
 from raftdiff.functional.objectives import scalarize_applicable
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.loop.stored_scores import build_combination, load_scores
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.reward_models.requirements import find_inapplicable, require
 from raftdiff.reward_models.scoring import score_in_batches, score_samples
 from raftdiff.reward_models.text.rules import ExactMatchReward, LengthReward
+from raftdiff.stages.stored_scores import build_combination, load_scores
 from raftdiff.storage.samples import SampleStore
 from raftdiff.verdict.evaluation import summarize_evaluation
 from support.tiny_runs import RecordingDisplay, Redness, make_tiny_config, make_tiny_pipeline, redness

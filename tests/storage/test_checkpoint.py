@@ -20,7 +20,7 @@ from safetensors import safe_open
 from safetensors.torch import save_file
 
 from raftdiff.core.errors import ConfigError, ResumeError, RunLockedError, StorageError, WeightsError
-from raftdiff.runtime.optimizer import get_optimizer_tensors, load_optimizer_tensors
+from raftdiff.runtime.devices.optimizer import get_optimizer_tensors, load_optimizer_tensors
 from raftdiff.storage import files
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.file_errors import check_writable

@@ -9,7 +9,7 @@ from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from types import SimpleNamespace
 
 from raftdiff.cli.main import main
-from raftdiff.runtime.terminal import Console
+from raftdiff.runtime.processes.terminal import Console
 
 
 @contextmanager

@@ -19,8 +19,8 @@ from raftdiff.core.reward import Reward
 from raftdiff.core.types import Sample
 from raftdiff.reporting.result import Result
 from raftdiff.reward_models.function import DifferentiableFunction
-from raftdiff.runtime.memory import OffloadManager, list_modules
-from raftdiff.runtime.precision import DTYPES
+from raftdiff.runtime.devices.memory import OffloadManager, list_modules
+from raftdiff.runtime.devices.precision import DTYPES
 from support.align import align
 
 CPU, GPU = torch.device("cpu"), torch.device("cuda", 0)

@@ -27,11 +27,11 @@ from raftdiff.core.errors import WeightsError
 from raftdiff.core.policy import DenoiserOutput, Policy
 from raftdiff.core.reward import DifferentiableReward, WeightedReward
 from raftdiff.core.types import Example, Prompt, Sample, TrainingNoise
-from raftdiff.loop.context import Display, LoggingDisplay
 from raftdiff.loop.run import Run
 from raftdiff.reporting.tracking import Tracker
 from raftdiff.reward_models.function import FunctionReward
-from raftdiff.runtime.interrupts import Interrupted
+from raftdiff.runtime.processes.interrupts import Interrupted
+from raftdiff.stages.context import Display, LoggingDisplay
 from support.tiny_models import make_stable_diffusion
 
 PROMPTS = ["a red circle", "a blue square", "a green triangle", "a yellow star"]

@@ -27,10 +27,10 @@ from raftdiff.assembly.build import build
 from raftdiff.config.schema import RunConfig
 from raftdiff.core import registry
 from raftdiff.core.policy import TextPolicy
-from raftdiff.loop.context import Display
 from raftdiff.loop.run import Run
 from raftdiff.pipelines.language.model import LanguageModel
 from raftdiff.reward_models.function import FunctionReward
+from raftdiff.stages.context import Display
 
 WORDS = ["a", "b", "c", "good", "bad", "red", "blue", "one", "two", "."]
 PAD, END, UNKNOWN = "<pad>", "</s>", "<unk>"

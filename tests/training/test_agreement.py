@@ -16,7 +16,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Example, Group, Prompt, Sample, ScoredSample
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.runtime.sharding import swap_parameters
+from raftdiff.runtime.processes.sharding import swap_parameters
 from raftdiff.training.agreement import choose_pairs, measure_agreement
 from raftdiff.training.learner import Learner
 from support.algorithms import make_learner

@@ -25,7 +25,7 @@ from raftdiff.functional.intervals import seeds_interval
 from raftdiff.loop.run import Run
 from raftdiff.reporting.comparison import MethodResult, format_interval_note
 from raftdiff.reporting.outcomes import Comparison, RunOutcome, group_by_method, summarize_methods
-from raftdiff.runtime.terminal import Console
+from raftdiff.runtime.processes.terminal import Console
 from raftdiff.workflows.compare import compare_methods
 from support.cli import run_cli
 from support.tiny_runs import PROMPTS, make_three_weights_run, redness, resolve_on_cpu

@@ -15,7 +15,7 @@ from typing import Any
 from playwright.sync_api import sync_playwright
 
 from raftdiff.app.server import AppConfig, start
-from raftdiff.runtime.programs import configure_logging
+from raftdiff.runtime.processes.programs import configure_logging
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
 SIZES: dict[str, dict[str, Any]] = {

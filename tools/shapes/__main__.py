@@ -15,8 +15,8 @@ from dataclasses import asdict
 from pathlib import Path
 
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError
-from raftdiff.runtime.programs import Parser, configure_logging
-from raftdiff.runtime.terminal import Console
+from raftdiff.runtime.processes.programs import Parser, configure_logging
+from raftdiff.runtime.processes.terminal import Console
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -17,9 +17,9 @@ from diffusers.training_utils import EMAModel
 from safetensors.torch import load_file, save
 from torch import nn
 
-from raftdiff.runtime.optimizer import get_optimizer_tensors, load_optimizer_tensors
-from raftdiff.runtime.precision import resolve_dtype
-from raftdiff.runtime.terminal import Console
+from raftdiff.runtime.devices.optimizer import get_optimizer_tensors, load_optimizer_tensors
+from raftdiff.runtime.devices.precision import resolve_dtype
+from raftdiff.runtime.processes.terminal import Console
 from raftdiff.storage.files import write_file
 
 from .muon import Muon

@@ -19,7 +19,7 @@ from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import WeightsError, truncate
 from raftdiff.core.policy import Kwargs
 from raftdiff.pipelines.diffusion.modular import OPTIONAL_COMPONENT_PREFIXES, split_workflow
-from raftdiff.runtime.mapped_tensors import map_weights
+from raftdiff.runtime.devices.mapped_tensors import map_weights
 
 from .single_file import is_single_file
 

@@ -46,10 +46,10 @@ from raftdiff.pipelines.quantization import (
     quantize_on_device,
 )
 from raftdiff.runtime.architectures import describe_architecture
-from raftdiff.runtime.downloads import MODEL_INDEX_NAMES, check_download
-from raftdiff.runtime.mapped_tensors import map_weights
-from raftdiff.runtime.precision import DTYPES, resolve_dtype
-from raftdiff.runtime.xformers_setup import prepare_xformers
+from raftdiff.runtime.devices.mapped_tensors import map_weights
+from raftdiff.runtime.devices.precision import DTYPES, resolve_dtype
+from raftdiff.runtime.devices.xformers_setup import prepare_xformers
+from raftdiff.runtime.network.downloads import MODEL_INDEX_NAMES, check_download
 
 from .modular import BLOCKS_KEY, load_modular_components, locate_component, open_modular
 from .scheduler import build_scheduler, load_component

@@ -18,7 +18,7 @@ from diffusers import DiffusionPipeline
 
 from raftdiff.core.errors import StorageError
 from raftdiff.pipelines.lora.hashing import hash_model_state
-from raftdiff.runtime.memory import to_device
+from raftdiff.runtime.devices.memory import to_device
 from raftdiff.storage.checksums import CHECKSUM_PLACEHOLDER, add_checksum, read_verified
 from raftdiff.storage.files import write_file
 

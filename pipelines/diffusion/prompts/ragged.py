@@ -8,8 +8,8 @@ from typing import TypeVar
 import torch
 
 from raftdiff.core.errors import ConfigError
-from raftdiff.runtime.batches import group_indices
-from raftdiff.runtime.sharding import is_sharded
+from raftdiff.runtime.devices.batches import group_indices
+from raftdiff.runtime.processes.sharding import is_sharded
 
 Result = TypeVar("Result")
 

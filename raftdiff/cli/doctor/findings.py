@@ -11,7 +11,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from raftdiff.core.commands import format_pip_install
-from raftdiff.runtime.xformers_setup import INSTALL_XFORMERS
+from raftdiff.runtime.devices.xformers_setup import INSTALL_XFORMERS
 
 from .facts import EnvironmentInfo, PackageInfo, find_extras
 from .probes import PACKAGES

@@ -14,9 +14,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from raftdiff.core.errors import RaftdiffError
-from raftdiff.runtime.hub_kernels import block_hub_kernels
-from raftdiff.runtime.startup import freeze_imported_objects
-from raftdiff.runtime.xformers_setup import prepare_xformers
+from raftdiff.runtime.devices.xformers_setup import prepare_xformers
+from raftdiff.runtime.network.hub_kernels import block_hub_kernels
+from raftdiff.runtime.processes.startup import freeze_imported_objects
 
 PACKAGES = (
     "torch",
@@ -158,7 +158,7 @@ def _probe_torchvision() -> ProbeResult:
 def _probe_xformers() -> ProbeResult:
     import torch
 
-    from raftdiff.runtime.precision import DTYPES, resolve_dtype
+    from raftdiff.runtime.devices.precision import DTYPES, resolve_dtype
 
     importlib.import_module("xformers.ops")  # if this fails, so does diffusers
     device = torch.device("cuda" if torch.cuda.is_available() else "cpu")

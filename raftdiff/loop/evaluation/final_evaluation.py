@@ -22,17 +22,17 @@ from raftdiff.core.references import ReferenceReward
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import FinalPart, PairedEvaluation, Prompt, Sample
 from raftdiff.loop.budget import count_full_size_ratio
-from raftdiff.loop.context import Context
-from raftdiff.loop.generation import make_evaluation_jobs, run_jobs
-from raftdiff.loop.reward_values import compute_reward_values
 from raftdiff.loop.run import Run
-from raftdiff.runtime.batches import explain_out_of_memory
-from raftdiff.runtime.distributed import detect_lost_peers, shared_temporary_directory
-from raftdiff.runtime.interrupts import handle_stop_signals
+from raftdiff.runtime.devices.batches import explain_out_of_memory
+from raftdiff.runtime.processes.distributed import detect_lost_peers, shared_temporary_directory
+from raftdiff.runtime.processes.interrupts import handle_stop_signals
+from raftdiff.stages.context import Context
+from raftdiff.stages.evaluate import evaluate
+from raftdiff.stages.generation import make_evaluation_jobs, run_jobs
+from raftdiff.stages.reward_values import compute_reward_values
 from raftdiff.storage.samples import SampleStore
 from raftdiff.verdict.sequential import choose_next_look, list_full_size_looks, list_other_looks, needs_fresh_seeds
 
-from .evaluate import evaluate
 from .interim import add_side_metrics, evaluate_interim
 from .references import set_baselines
 

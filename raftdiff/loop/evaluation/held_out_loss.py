@@ -13,7 +13,7 @@ from raftdiff.core.types import Sample, TrainingNoise
 from raftdiff.functional.seeds import derive_sample_seed
 from raftdiff.loop.budget import HELD_OUT_LOSS, NUM_NOISE_DRAWS
 from raftdiff.loop.run import RunContext
-from raftdiff.runtime.distributed import all_reduce_mean
+from raftdiff.runtime.processes.distributed import all_reduce_mean
 from raftdiff.storage.sample_shards import read_examples
 
 

@@ -11,12 +11,12 @@ from raftdiff.core.policy import Policy
 from raftdiff.core.types import Evaluation, Example, Interval
 from raftdiff.functional.preferences import pairwise_accuracy
 from raftdiff.functional.seeds import derive_sample_seed
-from raftdiff.loop.context import Context
-from raftdiff.loop.log_ratios import estimate_log_ratios
 from raftdiff.loop.run import Run
-from raftdiff.runtime.batches import AdaptiveBatcher
-from raftdiff.runtime.distributed import all_gather, rank_slice
-from raftdiff.runtime.sharding import count_padding_passes
+from raftdiff.runtime.devices.batches import AdaptiveBatcher
+from raftdiff.runtime.processes.distributed import all_gather, rank_slice
+from raftdiff.runtime.processes.sharding import count_padding_passes
+from raftdiff.stages.context import Context
+from raftdiff.stages.log_ratios import estimate_log_ratios
 from raftdiff.storage.sample_shards import read_examples
 from raftdiff.verdict.evaluation import HELD_OUT_PAIRS
 

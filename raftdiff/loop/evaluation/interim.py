@@ -12,15 +12,15 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Evaluation, PairedEvaluation
 from raftdiff.functional.intervals import paired_interval
 from raftdiff.functional.seeds import take_evenly
-from raftdiff.loop.context import Context
-from raftdiff.loop.generation import make_jobs_without_trigger, run_jobs
 from raftdiff.loop.run import Run, RunContext
+from raftdiff.stages.context import Context
+from raftdiff.stages.distances import read_signatures
+from raftdiff.stages.evaluate import evaluate, load_base_signatures
+from raftdiff.stages.generation import make_jobs_without_trigger, run_jobs
 from raftdiff.storage.samples import SampleStore
 from raftdiff.verdict.diversity import signature_distance
 from raftdiff.verdict.evaluation import CHANGE_WITHOUT_TRIGGER
 
-from .distances import read_signatures
-from .evaluate import evaluate, load_base_signatures
 from .held_out_pairs import add_pair_accuracy
 from .references import record_nearest_examples, set_baselines
 

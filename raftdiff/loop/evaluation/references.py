@@ -14,11 +14,11 @@ from raftdiff.core.references import NUM_BASELINE_SAMPLES, ReferenceMatch, Refer
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.references import open_reference
-from raftdiff.loop.context import Context
-from raftdiff.loop.generation import make_baseline_jobs, run_jobs
 from raftdiff.loop.run import Run, RunContext
 from raftdiff.reward_models.scoring import filter_valid, make_batcher
-from raftdiff.runtime.distributed import all_gather
+from raftdiff.runtime.processes.distributed import all_gather
+from raftdiff.stages.context import Context
+from raftdiff.stages.generation import make_baseline_jobs, run_jobs
 from raftdiff.storage.reference_matches import MatchStore
 from raftdiff.storage.sample_shards import read_tensors
 from raftdiff.storage.samples import open_baseline_store

@@ -11,7 +11,7 @@ from raftdiff.config.loading import dump_saved_config
 from raftdiff.core.types import RoundReport
 from raftdiff.loop.run import Run, RunContext
 from raftdiff.reporting.model_card import PATH_PLACEHOLDER
-from raftdiff.runtime.sharding import should_shard
+from raftdiff.runtime.processes.sharding import should_shard
 from raftdiff.storage.checkpoints import Checkpoint
 from raftdiff.verdict.faults import choose_export_round, choose_rollback_round
 from raftdiff.verdict.history import History

@@ -20,11 +20,11 @@ from raftdiff.core.errors import ChangedRunError, DataError, ResumeError, Weight
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Sample
-from raftdiff.loop.generation import make_held_out_jobs
 from raftdiff.loop.run import Run, RunContext
 from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.checks import Check, report_check
-from raftdiff.runtime.distributed import all_gather, broadcast
+from raftdiff.runtime.processes.distributed import all_gather, broadcast
+from raftdiff.stages.generation import make_held_out_jobs
 from raftdiff.storage.checksums import CHECKSUM_PLACEHOLDER, add_checksum, read_verified
 from raftdiff.storage.files import write_file
 from raftdiff.storage.metrics import read_metrics

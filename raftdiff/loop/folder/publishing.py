@@ -29,8 +29,8 @@ from raftdiff.reporting.model_card import (
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.sidecars import remove_sidecars, write_sidecars
 from raftdiff.reporting.tracking import Tracker
-from raftdiff.runtime.batches import group_indices
 from raftdiff.runtime.cost_tracker import count_training_passes
+from raftdiff.runtime.devices.batches import group_indices
 from raftdiff.storage.files import remove, write_file
 from raftdiff.storage.manifests import publish_folder
 from raftdiff.storage.metrics import append_metrics, find_comfyui_lora, flatten_metrics

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from raftdiff.core.types import RoundReport, Sample
-from raftdiff.loop.stored_scores import build_combination, describe_missing_data, load_scores
 from raftdiff.reporting.report import write_report
 from raftdiff.reporting.result import Result
+from raftdiff.stages.stored_scores import build_combination, describe_missing_data, load_scores
 from raftdiff.storage.reference_matches import MatchStore
 from raftdiff.storage.samples import SampleStore
 

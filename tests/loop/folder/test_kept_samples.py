@@ -9,9 +9,9 @@ import pytest
 
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import RoundReport
-from raftdiff.loop.context import LoggingDisplay
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.result import Result
+from raftdiff.stages.context import LoggingDisplay
 from raftdiff.storage.samples import SampleStore
 from support.tiny_runs import make_three_weights_run, make_tiny_config, read_exported_adapter
 

@@ -19,7 +19,7 @@ from raftdiff.config.overrides import read_run_config
 from raftdiff.core.errors import ConfigError, OutageError, ResumeError, StorageError
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.display import create_display
-from raftdiff.runtime.interrupts import Interrupted
+from raftdiff.runtime.processes.interrupts import Interrupted
 from raftdiff.storage import object_store
 from raftdiff.storage.remote_copy import RemoteCopy, fetch_run
 from support.tiny_runs import RecordingDisplay, make_three_weights_run, make_tiny_config, read_exported_adapter

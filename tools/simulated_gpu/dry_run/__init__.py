@@ -1,5 +1,5 @@
 """Run raftdiff on the simulated GPU at the real sizes of its models, without their weights."""
 
-from raftdiff.runtime.import_warnings import silence_import_warnings
+from raftdiff.runtime.processes.import_warnings import silence_import_warnings
 
 silence_import_warnings()  # before any module here imports diffusers

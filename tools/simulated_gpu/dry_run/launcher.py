@@ -13,8 +13,8 @@ import shlex
 import sys
 from pathlib import Path
 
-from raftdiff.runtime.hub_kernels import block_hub_kernels
-from raftdiff.runtime.startup import freeze_imported_objects
+from raftdiff.runtime.network.hub_kernels import block_hub_kernels
+from raftdiff.runtime.processes.startup import freeze_imported_objects
 
 from .notebook import run_notebook
 

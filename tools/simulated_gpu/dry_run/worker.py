@@ -35,7 +35,7 @@ WEIGHT_FUNCTIONS = [
     "diffusers.hooks.group_offloading:ModuleGroup.onload_",
     "diffusers.hooks.group_offloading:ModuleGroup.offload_",
     "raftdiff.pipelines.diffusion.optimization:to_channels_last",
-    "raftdiff.runtime.memory:OffloadManager._copy_to_host",
+    "raftdiff.runtime.devices.memory:OffloadManager._copy_to_host",
 ]
 
 
@@ -61,8 +61,8 @@ def skip_values(tracker: UsageTracker) -> None:
     for target in WEIGHT_FUNCTIONS:
         wrap_in_context(target, shape_kernels.skip_weight_values)
     # Loading peaks here, often for less than the time between two samples of the host memory.
-    wrap_in_context("raftdiff.runtime.mapped_tensors:_write_and_map", lambda: tracker.track(tracker.stage))
-    mock.patch("raftdiff.runtime.mapped_tensors._write_tensor", new=_write_hole).start()
+    wrap_in_context("raftdiff.runtime.devices.mapped_tensors:_write_and_map", lambda: tracker.track(tracker.stage))
+    mock.patch("raftdiff.runtime.devices.mapped_tensors._write_tensor", new=_write_hole).start()
     # Checkpoints hold nothing worth verifying, and hashing them would take a seventh of the time.
     mock.patch("raftdiff.storage.manifests.sha256", new=lambda path: f"{path.stat().st_size:064x}").start()
     # An exported LoRA is still reloaded and run, but its outputs cannot be compared with those of the trained one.

@@ -5,8 +5,7 @@ from __future__ import annotations
 import torch
 
 from raftdiff.config.schema import AutoDtype, Dtype
-
-from . import _compat
+from raftdiff.runtime import _compat
 
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 

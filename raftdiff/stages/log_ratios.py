@@ -12,9 +12,9 @@ import torch
 from raftdiff.core.policy import Policy, Sampler, TextPolicy
 from raftdiff.core.types import Sample, ScoredSample, TrainingNoise
 from raftdiff.functional.seeds import derive_sample_seed
-from raftdiff.runtime.batches import group_indices
-from raftdiff.runtime.distributed import all_gather, rank_slice
-from raftdiff.runtime.sharding import count_padding_passes
+from raftdiff.runtime.devices.batches import group_indices
+from raftdiff.runtime.processes.distributed import all_gather, rank_slice
+from raftdiff.runtime.processes.sharding import count_padding_passes
 from raftdiff.storage.sample_shards import read_tensors
 
 from .context import Context

@@ -13,8 +13,8 @@ from raftdiff.core.reward import Reward, WeightedReward
 from raftdiff.core.types import Moments
 from raftdiff.functional.objectives import STD_FLOOR, RewardCombination, combine_rewards, standardize
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.loop.scoring import warn_constant_rewards
 from raftdiff.reward_models.scoring import score_in_batches, score_samples
+from raftdiff.stages.scoring import warn_constant_rewards
 from support.data import make_samples
 from support.tiny_runs import make_three_weights_run, make_tiny_config
 
@@ -87,7 +87,7 @@ class TestScoreParts:
             score_in_batches(make_samples(2), LookupReward([NAN, 1.0]), max_failed=0.4)
 
     def test_max_failed_is_inclusive_and_ignores_invalid_samples(self, caplog):
-        with caplog.at_level(logging.WARNING, logger="raftdiff.loop.scoring"):
+        with caplog.at_level(logging.WARNING, logger="raftdiff.stages.scoring"):
             value_N = score_in_batches(
                 make_samples(5, invalid=(4,)), LookupReward([NAN, NAN, 1.0, 2.0, 0.0]), max_failed=0.5
             )
@@ -238,7 +238,7 @@ def test_constant_reward_is_reported(tmp_path, caplog):
     run_rounds(
         make_three_weights_run(make_tiny_config(tmp_path, rounds=1), reward=lambda images, prompts: [3.0] * len(images))
     )
-    lines = [record.getMessage() for record in caplog.records if record.name == "raftdiff.loop.scoring"]
+    lines = [record.getMessage() for record in caplog.records if record.name == "raftdiff.stages.scoring"]
     assert lines == ["reward 'redness' is 3 for all 8 scored samples of the round, so it cannot rank them"]
     caplog.clear()
     values = {"watched": torch.ones(2), "varied": torch.tensor([1.0, 2.0, math.nan]), "lone": torch.ones(1)}

@@ -10,7 +10,7 @@ from threading import Lock, Thread
 
 from raftdiff.core.reward import Reward, WeightedReward
 from raftdiff.core.types import Sample
-from raftdiff.runtime.interrupts import StopRequest
+from raftdiff.runtime.processes.interrupts import StopRequest
 from raftdiff.storage.samples import SampleStore
 
 from .reward_values import score_shard

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
-from . import _compat
+from raftdiff.runtime import _compat
 
 NOISY_LOGGERS = (
     _compat.PYTREE_LOGGER,

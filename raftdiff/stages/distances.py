@@ -11,7 +11,7 @@ from accelerate import Accelerator
 from raftdiff.core.reward import DistanceMetric, Features
 from raftdiff.core.types import Sample
 from raftdiff.reward_models.scoring import filter_valid
-from raftdiff.runtime.distributed import all_gather, parallel_map
+from raftdiff.runtime.processes.distributed import all_gather, parallel_map
 from raftdiff.storage.sample_shards import read_tensors
 from raftdiff.verdict.diversity import Signature, compute_diversity, compute_signature, group_by_prompt
 

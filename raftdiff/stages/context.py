@@ -14,10 +14,10 @@ from accelerate import Accelerator
 
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import RoundReport, Sample, StageCost
-from raftdiff.runtime.batches import AdaptiveBatcher
 from raftdiff.runtime.cost_tracker import CostTracker
-from raftdiff.runtime.distributed import all_reduce_sum
-from raftdiff.runtime.interrupts import StopRequest
+from raftdiff.runtime.devices.batches import AdaptiveBatcher
+from raftdiff.runtime.processes.distributed import all_reduce_sum
+from raftdiff.runtime.processes.interrupts import StopRequest
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
 from raftdiff.verdict.diversity import Signature
 

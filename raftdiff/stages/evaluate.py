@@ -18,16 +18,11 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import AdaptedSampler, Policy, TextPolicy
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Evaluation, PairedEvaluation, Prompt, Sample
-from raftdiff.loop.arguments import PromptLike, RewardLike, as_prompts, as_rewards, check_config, check_round
-from raftdiff.loop.context import Context
-from raftdiff.loop.generation import list_stored_jobs, make_evaluation_jobs, run_jobs
-from raftdiff.loop.log_ratios import compute_text_log_ratios
-from raftdiff.loop.reward_values import compute_reward_values
 from raftdiff.reward_models.requirements import check_any_prompt_has_reward, check_each_prompt_has_reward
 from raftdiff.reward_models.scoring import BatchedFeatures, mask_inapplicable
-from raftdiff.runtime.batches import explain_out_of_memory
-from raftdiff.runtime.distributed import shared_temporary_directory
-from raftdiff.runtime.torch_state import default_torch_state
+from raftdiff.runtime.devices.batches import explain_out_of_memory
+from raftdiff.runtime.devices.torch_state import default_torch_state
+from raftdiff.runtime.processes.distributed import shared_temporary_directory
 from raftdiff.storage.samples import SampleStore
 from raftdiff.training.drift import make_probe_batcher
 from raftdiff.verdict.diversity import Signature
@@ -36,7 +31,12 @@ from raftdiff.verdict.history import History
 from raftdiff.verdict.validity import check_any_valid, check_finite
 from raftdiff.verdict.verdict import Verdict, judge_model
 
+from .arguments import PromptLike, RewardLike, as_prompts, as_rewards, check_config, check_round
+from .context import Context
 from .distances import DistanceCollector, read_signatures
+from .generation import list_stored_jobs, make_evaluation_jobs, run_jobs
+from .log_ratios import compute_text_log_ratios
+from .reward_values import compute_reward_values
 
 
 @dataclass(frozen=True, kw_only=True)

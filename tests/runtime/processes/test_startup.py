@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from raftdiff.runtime.startup import freeze_imported_objects
+from raftdiff.runtime.processes.startup import freeze_imported_objects
 
 COMMAND_SCRIPT = """
 import gc

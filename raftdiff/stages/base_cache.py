@@ -15,14 +15,15 @@ from raftdiff.config.loading import RUN_FORMAT
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.policy import Policy
 from raftdiff.core.types import Sample
-from raftdiff.loop.context import Context
-from raftdiff.loop.generation import list_stored_jobs, run_jobs
-from raftdiff.runtime.batches import group_indices
-from raftdiff.runtime.precision import DTYPES
+from raftdiff.runtime.devices.batches import group_indices
+from raftdiff.runtime.devices.precision import DTYPES
 from raftdiff.storage.cache import Cache
 from raftdiff.storage.cache_probes import open_verified
 from raftdiff.storage.sample_shards import read_tensors
 from raftdiff.storage.samples import SampleStore
+
+from .context import Context
+from .generation import list_stored_jobs, run_jobs
 
 BASE_ROUND = 0
 

@@ -16,17 +16,12 @@ from raftdiff.core.errors import ChangedRunError, OutageError, PeerError, Resume
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward_history import RewardHistory
 from raftdiff.core.types import StageCost
-from raftdiff.loop.budget import count_rounds_per_checkpoint
-from raftdiff.loop.context import Display
-from raftdiff.loop.early_stopping import compute_next_phase, decide
-from raftdiff.loop.evaluation.references import set_baselines
-from raftdiff.loop.generation import list_stored_jobs, make_round_jobs
-from raftdiff.loop.run import Run, RunContext
-from raftdiff.loop.sampling import choose_prompts
-from raftdiff.loop.trial import probe_servers, run_trial_step
 from raftdiff.runtime.checks import read_checks
-from raftdiff.runtime.distributed import broadcast, check_shared_folder
-from raftdiff.runtime.interrupts import Interrupted
+from raftdiff.runtime.processes.distributed import broadcast, check_shared_folder
+from raftdiff.runtime.processes.interrupts import Interrupted
+from raftdiff.stages.context import Display
+from raftdiff.stages.generation import list_stored_jobs, make_round_jobs
+from raftdiff.stages.sampling import choose_prompts
 from raftdiff.storage.checkpoints import Checkpoint
 from raftdiff.storage.file_errors import check_writable, wrap_os_errors
 from raftdiff.storage.files import clean_staging, remove, restore_replaced_folders, write_file
@@ -35,10 +30,21 @@ from raftdiff.storage.metrics import discard_final_evaluations, parse_metrics
 from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.samples import SampleStore, open_baseline_store
 
-from .checkpointing import get_reward_sources, restore_learner
-from .fingerprints import check_fingerprints, check_rewards_unchanged, compute_fingerprints, may_move, save_fingerprints
-from .initial_lora import keep_initial_lora
-from .kept_samples import discard_old_samples
+from .budget import count_rounds_per_checkpoint
+from .early_stopping import compute_next_phase, decide
+from .evaluation.references import set_baselines
+from .folder.checkpointing import get_reward_sources, restore_learner
+from .folder.fingerprints import (
+    check_fingerprints,
+    check_rewards_unchanged,
+    compute_fingerprints,
+    may_move,
+    save_fingerprints,
+)
+from .folder.initial_lora import keep_initial_lora
+from .folder.kept_samples import discard_old_samples
+from .run import Run, RunContext
+from .trial import probe_servers, run_trial_step
 
 logger = logging.getLogger(__name__)
 

@@ -14,7 +14,8 @@ import torch
 from accelerate.utils import send_to_device
 from torch.utils.hooks import RemovableHandle
 
-from . import _compat
+from raftdiff.runtime import _compat
+
 from .batches import is_out_of_memory
 from .mapped_tensors import has_quantized_weights, map_tensors
 

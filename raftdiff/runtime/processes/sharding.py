@@ -22,8 +22,7 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Policy, Sampler
-
-from . import _compat
+from raftdiff.runtime import _compat
 
 
 def should_shard(accelerator: Accelerator) -> bool:

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from raftdiff.runtime._compat import KERNELS_LOGGER
-from raftdiff.runtime.import_warnings import NOISY_LOGGERS, suppress_import_warnings
+from raftdiff.runtime.processes.import_warnings import NOISY_LOGGERS, suppress_import_warnings
 
 LIBRARY_SCRIPT = """
 import logging

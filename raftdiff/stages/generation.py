@@ -24,11 +24,11 @@ from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.triggers import remove_triggers
 from raftdiff.functional.seeds import choose_image_sizes, choose_round_prompts, derive_sample_seed, take_evenly
-from raftdiff.runtime.batches import group_indices
-from raftdiff.runtime.distributed import all_gather, parallel_map, rank_slice
-from raftdiff.runtime.interrupts import StopRequest
-from raftdiff.runtime.memory import release_memory
-from raftdiff.runtime.sharding import count_padding_passes
+from raftdiff.runtime.devices.batches import group_indices
+from raftdiff.runtime.devices.memory import release_memory
+from raftdiff.runtime.processes.distributed import all_gather, parallel_map, rank_slice
+from raftdiff.runtime.processes.interrupts import StopRequest
+from raftdiff.runtime.processes.sharding import count_padding_passes
 from raftdiff.storage.samples import SampleStore
 
 from .context import Context

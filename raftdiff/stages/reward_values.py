@@ -20,8 +20,8 @@ from raftdiff.reward_models.scoring import (
     make_batcher,
     score_valid_samples,
 )
-from raftdiff.runtime.batches import AdaptiveBatcher
-from raftdiff.runtime.distributed import rank_slice
+from raftdiff.runtime.devices.batches import AdaptiveBatcher
+from raftdiff.runtime.processes.distributed import rank_slice
 from raftdiff.storage.prefetch import ReadFn, prefetch, split_into_chunks
 from raftdiff.storage.sample_shards import read_tensors
 from raftdiff.storage.samples import SampleStore

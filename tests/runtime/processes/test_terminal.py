@@ -19,12 +19,12 @@ from raftdiff.core.errors import ConfigError, escape_control_characters
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.display import TerminalDisplay
 from raftdiff.reward_models.function import FunctionReward
-from raftdiff.runtime.terminal import Console, LogHandler, Table, to_literal_text
+from raftdiff.runtime.processes.terminal import Console, LogHandler, Table, to_literal_text
 from raftdiff.workflows.feedback import LabelCounts
 from support.data import make_round_report
 from support.tiny_runs import PROMPTS, make_tiny_config, make_tiny_pipeline
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 HOSTILE = ["[/x]", "[r]", "[bold]", ":smile:", "a\x1b[31m\x1b[2Jb", "\x9b2J", "\r\b", "\u202eabc", "\ud800", "[link=x]"]
 
 

@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING
 
 from raftdiff.core.commands import format_pip_install
 from raftdiff.core.errors import ConfigError, MissingExtraError, truncate
-
-from . import _compat
+from raftdiff.runtime import _compat
 
 if TYPE_CHECKING:
     import torch

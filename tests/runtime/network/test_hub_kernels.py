@@ -9,7 +9,7 @@ from types import ModuleType
 
 import pytest
 
-from raftdiff.runtime.hub_kernels import OPT_IN_VARIABLES, block_hub_kernels
+from raftdiff.runtime.network.hub_kernels import OPT_IN_VARIABLES, block_hub_kernels
 from support.align import align
 from support.cli import run_cli
 from support.tiny_runs import PROMPTS, make_tiny_pipeline, redness

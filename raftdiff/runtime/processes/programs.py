@@ -16,8 +16,8 @@ from collections.abc import Callable
 from typing import Any, NoReturn
 
 from raftdiff.core.errors import DISK_FULL_ERRNOS, ConfigError, RaftdiffError, StorageError, truncate
+from raftdiff.runtime.network.downloads import warn_once_on_hub_outage
 
-from .downloads import warn_once_on_hub_outage
 from .import_warnings import silence_import_warnings
 from .interrupts import Interrupted, watch_stop_file
 from .terminal import Console, LogHandler

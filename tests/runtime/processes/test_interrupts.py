@@ -9,8 +9,8 @@ import time
 
 import pytest
 
-from raftdiff.runtime import interrupts
-from raftdiff.runtime.interrupts import Interrupted, handle_stop_signals
+from raftdiff.runtime.processes import interrupts
+from raftdiff.runtime.processes.interrupts import Interrupted, handle_stop_signals
 
 
 @pytest.mark.parametrize(("signum", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])

@@ -14,13 +14,13 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import ScoredSample
 from raftdiff.functional.preferences import Preference
-from raftdiff.loop.log_ratios import add_log_ratios
 from raftdiff.reward_models.encoders import load_image_encoder
 from raftdiff.reward_models.preferences.config import PreferenceTrainingConfig
 from raftdiff.reward_models.preferences.training import optimize
 from raftdiff.reward_models.scoring import score_in_batches
-from raftdiff.runtime.batches import AdaptiveBatcher
-from raftdiff.runtime.interrupts import StopRequest
+from raftdiff.runtime.devices.batches import AdaptiveBatcher
+from raftdiff.runtime.processes.interrupts import StopRequest
+from raftdiff.stages.log_ratios import add_log_ratios
 from support.data import make_samples
 from support.policies import PROMPTS, SEEDS, make_policy
 from support.references import save_tiny_dino

@@ -10,8 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from raftdiff.core.errors import DISK_FULL_ERRNOS, WeightsError
-
-from . import _compat
+from raftdiff.runtime import _compat
 
 logger = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from accelerate import Accelerator
 from raftdiff.assembly.devices import resolve_device, resolve_dtypes
 from raftdiff.config.loading import dump_saved_config
 from raftdiff.config.schema import RunConfig
-from raftdiff.runtime.precision import resolve_dtype
+from raftdiff.runtime.devices.precision import resolve_dtype
 
 
 @pytest.fixture(params=[True, False], ids=["ampere", "turing"])

@@ -14,7 +14,7 @@ from torch.distributed.tensor import DTensor
 from raftdiff.config.schema import TrainingConfig
 from raftdiff.core.commands import format_pip_install
 from raftdiff.core.errors import ConfigError, MissingExtraError, WeightsError
-from raftdiff.runtime.sharding import distribute
+from raftdiff.runtime.processes.sharding import distribute
 
 INITIAL_LEARNING_RATE = 3e-5  # of `auto`; low, because the first step is taken before any drift is known
 

@@ -1,0 +1,1 @@
+"""Devices: their memory, batch sizes, precision, and torch's state."""

@@ -1,0 +1,1 @@
+"""Processes: their start, signals and terminal, and the work that they share."""

@@ -1,0 +1,1 @@
+"""Sample, score and evaluate, for a run or for any other caller."""

@@ -1,1 +1,1 @@
-"""The alignment loop: sample, score, select, train, evaluate and publish, round by round."""
+"""A run: its rounds, its folder, its time, and when it evaluates."""

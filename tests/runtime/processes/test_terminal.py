@@ -143,7 +143,7 @@ def test_logs_and_errors_are_literal(monkeypatch, capsys):
 
 
 def test_rich_markup_apis_are_not_used_directly():
-    """Whatever prints does so through `runtime.terminal`; of rich itself, only the parts of the progress bar."""
+    """Whatever prints does so through `terminal.py`; of rich itself, only the parts of the progress bar."""
     for folder in ("raftdiff", "pipelines", "reward_models", "app", "tools", "benchmarks", "examples"):
         for path in sorted((ROOT / folder).rglob("*.py")):
             found = set(re.findall(r"^\s*(?:from|import) (rich\S*)", path.read_text(encoding="utf-8"), re.MULTILINE))

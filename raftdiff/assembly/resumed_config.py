@@ -11,7 +11,7 @@ from raftdiff.config.loading import (
     load_checkpoint_config,
     load_given_config,
 )
-from raftdiff.config.open_settings import reopen_settings
+from raftdiff.config.open_settings import fill_open_settings, reopen_settings
 from raftdiff.config.paths import differs_only_in_paths, list_working_directories, make_paths_absolute
 from raftdiff.config.recipes import ROUND_SETTINGS
 from raftdiff.config.schema import RunConfig
@@ -27,7 +27,7 @@ def prepare_resume(config: RunConfig, *, allow_code: bool = False) -> RunConfig:
     """Return the settings with which to `build` a run that resumes.
 
     Values that the run has derived are open again, so that they follow an edit as they would in a new run. The run
-    keeps its rounds, and the LoRA that it started from.
+    keeps its rounds, their steps, and the LoRA that it started from.
 
     Args:
         config: the settings to resume with, such as those of the run's config.yaml.
@@ -50,6 +50,8 @@ def prepare_resume(config: RunConfig, *, allow_code: bool = False) -> RunConfig:
     derived = _filter_reproducible(previous, chosen - set(ROUND_SETTINGS), allow_code)
     edits = diff_configs(previous, config)
     config = reopen_settings(config, derived - edits.keys())
+    if "training.steps" in chosen:  # a recipe that divides its steps among the rounds would shorten further ones
+        config = fill_open_settings(config, {"training.steps": previous.training.steps})
 
     if not _names_other_lora(config, previous, given):  # resuming compares that with the original
         config = restore_initial_lora(config)

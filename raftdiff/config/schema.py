@@ -453,7 +453,7 @@ class TrainingConfig(BaseConfig):
     """Passes over the round's training set. Without `steps`, the algorithm chooses (docs/recipe.md). With both, a
     round ends at whichever comes first."""
     steps: PositiveInt | None = None
-    """Optimizer steps in each round. If absent, `sft` on example images spreads 500 over its rounds."""
+    """Optimizer steps in each round. If absent, `sft` on example images spreads 500 over its first `rounds`."""
     batch_size: PositiveInt | None = None
     """Samples in each optimizer step, over all processes. If absent, 8, unless the algorithm chooses. A run then
     takes fewer if a round would otherwise have less than 16 steps, or 4 on pairs of images."""

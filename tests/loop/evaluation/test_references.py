@@ -13,8 +13,9 @@ import raftdiff
 from raftdiff.assembly.checks import check_run
 from raftdiff.assembly.prompts import add_triggers
 from raftdiff.assembly.resolve import resolve
+from raftdiff.assembly.resumed_config import prepare_resume
 from raftdiff.assembly.rewards import bind_to_run
-from raftdiff.config.loading import dump_config, list_presets, load_preset
+from raftdiff.config.loading import dump_config, dump_saved_config, list_presets, load_preset
 from raftdiff.config.overrides import override_config
 from raftdiff.config.schema import ReferencesConfig, RunConfig
 from raftdiff.core.errors import DataError, ResumeError
@@ -22,6 +23,7 @@ from raftdiff.core.types import Prompt
 from raftdiff.data.references import load_references
 from raftdiff.reporting.model_card import build_provenance
 from raftdiff.reward_models.reference_similarity import ReferenceSimilarityReward
+from raftdiff.storage.files import write_file
 from raftdiff.storage.samples import SampleStore, open_baseline_store, open_evaluation_store
 from raftdiff.workflows.evaluate import evaluate_lora
 from support.cli import run_cli, run_cli_failing
@@ -232,6 +234,15 @@ def test_sft_takes_500_steps_on_examples():
     assert resolve(RunConfig(algorithm="sft", references="images", rounds=4, data="reg")).training.steps == 125
     assert resolve(RunConfig(algorithm="sft", references="images", training={"epochs": 3})).training.steps is None
     assert resolve(RunConfig(algorithm="sft", data="images")).training.steps is None
+
+
+@pytest.mark.parametrize("is_saved", [True, False], ids=["config.yaml", "align"])
+def test_further_rounds_of_sft_are_as_long_as_the_first(tmp_path, is_saved):
+    given = RunConfig(algorithm="sft", references="images", rounds=4, output=str(tmp_path))
+    write_file(given.paths.given_config, dump_saved_config(given, exclude_defaults=True).encode())
+    write_file(given.paths.config, dump_saved_config(resolve(given)).encode())
+    longer = (resolve(given) if is_saved else given).model_copy(update={"rounds": 8})
+    assert resolve(prepare_resume(longer)).training.steps == 125
 
 
 @pytest.mark.parametrize("name", [name for name in list_presets() if "/" in load_preset(name).model.path])

@@ -12,6 +12,7 @@ from raftdiff.functional.intervals import CONFIDENCE_LEVEL, MIN_COUNT
 from .evaluation import (
     BASE_DISTANCE,
     BLANK,
+    CHANGE_WITHOUT_TRIGGER,
     DUPLICATES,
     ENTROPY,
     INVALID,
@@ -36,6 +37,7 @@ MAX_ENTROPY_RISE = 1.0  # nats per token
 HIGH_NORM_RATIO = 1.1
 MAX_NORM_RATIO = 1.3
 NOTABLE_DIVERSITY_LOSS = 0.2  # of the base model's diversity. Chosen, not tuned
+NOTABLE_TRIGGER_LEAK = 0.5  # the change without the trigger over that with it. Chosen, not tuned
 STRONG_PROMPT_EFFECT = 0.4  # in Jaccard distance. Translations have about 0.6, and free continuations 0
 MIN_COUNT_FOR_PROMPT_EFFECT = 24  # samples
 MANY_ANSWERS = 7  # more count as no more diverse. Half of it lies between three stock answers and a choice of four
@@ -50,6 +52,11 @@ def compute_change(evaluation: Evaluation, base: Evaluation) -> float:
     if distance == 0:
         return 0.0
     return _divide(distance, base.statistics.get(SEED_DISTANCE) or base.statistics.get(PROMPT_DISTANCE, math.nan))
+
+
+def compute_trigger_leak(evaluation: Evaluation) -> float:
+    """Return the change of images without the trigger over that with it. NaN if either is not measured."""
+    return _divide(get_mean(evaluation, CHANGE_WITHOUT_TRIGGER), evaluation.statistics.get(BASE_DISTANCE, math.nan))
 
 
 def compute_diversity_ratio(evaluation: Evaluation, base: Evaluation) -> float:

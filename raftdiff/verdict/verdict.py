@@ -37,6 +37,7 @@ from .wording import (
     describe_other_prompts,
     describe_rewards,
     describe_sole_evidence,
+    describe_trigger_leak,
     format_changes,
     join_names,
     list_gains,
@@ -199,6 +200,7 @@ def judge_model(
     if main.kind != "unchanged":
         sentences += describe_rewards(evidence, round)
         sentences += _list_cautions(evidence, round, decisive)
+        sentences += describe_trigger_leak(evidence, round)
     sentences += [f"At {use.name}, {finding.reason}." for use, finding in problems]
     if ON_OTHER_PROMPTS in elsewhere and main.kind != "unchanged":
         sentences.append(describe_other_prompts(elsewhere[ON_OTHER_PROMPTS], round))

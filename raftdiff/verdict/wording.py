@@ -11,7 +11,14 @@ from raftdiff.core.types import Interval
 
 from .evaluation import HELD_OUT_PAIRS
 from .faults import find_sample_fault, find_unscored
-from .health import HIGH_NORM_RATIO, compute_norm_ratio, describe_truncation, find_diversity_loss
+from .health import (
+    HIGH_NORM_RATIO,
+    NOTABLE_TRIGGER_LEAK,
+    compute_norm_ratio,
+    compute_trigger_leak,
+    describe_truncation,
+    find_diversity_loss,
+)
 from .history import History
 
 
@@ -48,6 +55,8 @@ def list_losses(evidence: History, round: int) -> list[str]:
         clauses.append(f"{join_names(list(unscored))} failed on many of its samples")
     if find_diversity_loss(evidence.evaluations[round], evidence.base):
         clauses.append(f"{evidence.base.modality}s vary less")
+    if compute_trigger_leak(evidence.evaluations[round]) >= NOTABLE_TRIGGER_LEAK:
+        clauses.append("it also changes prompts without its trigger")
     return clauses
 
 
@@ -130,6 +139,20 @@ def list_symptoms(evidence: History, round: int) -> list[str]:
         advice = "check for oversharpened or oversaturated images"
         symptoms.append(f"the prediction norm is {norm_ratio:.2f} times the base model's, so {advice}")
     return symptoms
+
+
+def describe_trigger_leak(evidence: History, round: int) -> list[str]:
+    """Return a sentence on what happens to prompts without the trigger, if that was measured."""
+    leak = compute_trigger_leak(evidence.evaluations[round])
+    if math.isnan(leak):
+        return []
+    if leak < NOTABLE_TRIGGER_LEAK:
+        return [f"Without the trigger, images change only {leak:.0%} as much as with it."]
+    amount = "as much" if leak >= 0.995 else f"{leak:.0%} as much"
+    return [
+        f"Without the trigger, images change {amount} as with it, so expect what it has learned in other prompts too "
+        "(docs/example-images.md#other-prompts)."
+    ]
 
 
 def describe_other_prompts(evidence: History, round: int) -> str:

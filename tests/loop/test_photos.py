@@ -27,7 +27,8 @@ from raftdiff.planning.planner import plan_run
 from raftdiff.storage.sample_shards import read_examples
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
 from raftdiff.verdict.diversity import compute_signature, signature_distance
-from raftdiff.verdict.evaluation import CHANGE_WITHOUT_TRIGGER
+from raftdiff.verdict.evaluation import BASE_DISTANCE, CHANGE_WITHOUT_TRIGGER
+from raftdiff.verdict.verdict import compute_run_verdict
 from support.cli import run_cli, run_cli_failing
 from support.references import RED, TOY_REFERENCE_REWARDS, read_training_captions, write_examples
 from support.tiny_runs import PROMPTS, Redness, make_pipeline_run, make_tiny_config, make_tiny_pipeline
@@ -290,6 +291,18 @@ def test_change_without_trigger_is_reported(subject):
         assert result.aligned[0].metrics[CHANGE_WITHOUT_TRIGGER].mean == pytest.approx(expected, rel=0.01)
     for file in (subject.report_path, subject.lora_path / "README.md"):
         assert CHANGE_WITHOUT_TRIGGER in file.read_text(encoding="utf-8")
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("fraction", "words"), [(0.9, "change 90% as much"), (0.1, "change only 10% as much")])
+def test_verdict_says_how_much_prompts_without_trigger_change(subject, fraction, words):
+    base, report = subject.reports
+    [evaluation] = report.evaluations
+    change = replace(evaluation.metrics[CHANGE_WITHOUT_TRIGGER], mean=fraction * evaluation.statistics[BASE_DISTANCE])
+    evaluation = replace(evaluation, metrics={**evaluation.metrics, CHANGE_WITHOUT_TRIGGER: change})
+    verdict = compute_run_verdict(subject.config, [base, replace(report, evaluations=(evaluation,), final={})])
+    assert words in verdict.message
+    assert ("without its trigger" in verdict.summary) == (fraction > 0.5)
 
 
 @pytest.mark.integration

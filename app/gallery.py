@@ -5,9 +5,10 @@ from __future__ import annotations
 import hashlib
 import json
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from raftdiff.core.errors import ConfigError
 from raftdiff.reporting.images import view_sample
@@ -118,7 +119,7 @@ class Gallery:
             connection.execute("DELETE FROM images WHERE id = ?", (image_id,))
 
 
-def _parse_row(row: tuple) -> GalleryImage:
+def _parse_row(row: Sequence[Any]) -> GalleryImage:
     image_id, favorite, prompt, seed, model, query, scores, thumbnail = row
     return GalleryImage(
         id=image_id,

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import json
 import secrets
+import sqlite3
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal, get_args
+from typing import Literal, cast, get_args
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -129,16 +130,17 @@ class VoteStore:
             The pair, with an unguessable token.
         """
         pair = Pair(token=secrets.token_urlsafe(18), prompt=prompt, left=left, right=right)
-        row = [pair.token, time.time(), self.base, prompt, json.dumps(dict(settings))]
-        for side in (left, right):
-            row += [side.model, side.seed, json.dumps(dict(side.scores)), side.png]
+        row: dict[str, object] = {"token": pair.token, "issued": time.time(), "base": self.base, "prompt": prompt}
+        row["settings"] = json.dumps(dict(settings))
+        row |= _serialize_side(left, "left") | _serialize_side(right, "right")
         with self._database.transaction() as connection:
             connection.execute(
                 "DELETE FROM pairs WHERE token IN (SELECT token FROM pairs "
                 "WHERE token NOT IN (SELECT token FROM votes) ORDER BY issued DESC LIMIT -1 OFFSET ?)",
                 (MAX_OPEN_PAIRS - 1,),
             )
-            connection.execute("INSERT INTO pairs VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", row)
+            placeholders = ", ".join(f":{column}" for column in row)
+            connection.execute(f"INSERT INTO pairs ({', '.join(row)}) VALUES ({placeholders})", row)
         return pair
 
     def next_unrated_pair(self, rater: str) -> Pair | None:
@@ -153,20 +155,19 @@ class VoteStore:
                 "HAVING sum(rater = ?) = 0 ORDER BY count(*), issued DESC LIMIT 1",
                 (self.base, rater),
             ).fetchone()
-        return self.find_open_pair(row[0], rater) if row else None
+        return self.find_open_pair(row["token"], rater) if row else None
 
     def find_open_pair(self, token: str, rater: str = "") -> Pair | None:
         """Return the pair with this token, or None if it is unknown or the rater has voted on it."""
         with self._database.transaction() as connection:
             row = connection.execute(
-                "SELECT prompt, left_model, left_seed, left_scores, left_png, "
-                "right_model, right_seed, right_scores, right_png FROM pairs "
+                "SELECT * FROM pairs "
                 "WHERE token = ? AND base = ? AND token NOT IN (SELECT token FROM votes WHERE rater = ?)",
                 (token, self.base, rater),
             ).fetchone()
         if row is None:
             return None
-        return Pair(token=token, prompt=row[0], left=_parse_side(row[1:5]), right=_parse_side(row[5:]))
+        return Pair(token=token, prompt=row["prompt"], left=_parse_side(row, "left"), right=_parse_side(row, "right"))
 
     def undo(self, token: str, rater: str = "") -> None:
         """Delete a rater's vote on a pair, if there is one."""
@@ -202,15 +203,16 @@ class VoteStore:
             ).fetchone()
         if stored_choice != choice:
             raise InvalidVoteError("this pair already has a vote; vote on the next one")
-        return _parse_vote((*row, choice, token, rater))
+        return _parse_vote(row, choice, token, rater)
 
     def all(self) -> list[Vote]:
         """Return all votes, the oldest first. The rows of pairs are large, so each is read only once."""
         with self._database.transaction() as connection:
-            keys = connection.execute("SELECT choice, token, rater FROM votes ORDER BY rowid").fetchall()
-            for key in set(keys) - self._cache.keys():
-                row = connection.execute(f"{PAIR_QUERY} AND base = ?", (key[1], self.base)).fetchone()
-                self._cache[key] = _parse_vote((*row, *key)) if row else None
+            votes = connection.execute("SELECT choice, token, rater FROM votes ORDER BY rowid")
+            keys = [(vote["choice"], vote["token"], vote["rater"]) for vote in votes]
+            for choice, token, rater in set(keys) - self._cache.keys():
+                row = connection.execute(f"{PAIR_QUERY} AND base = ?", (token, self.base)).fetchone()
+                self._cache[choice, token, rater] = _parse_vote(row, choice, token, rater) if row else None
         return [vote for key in keys if (vote := self._cache[key])]
 
     def export(self, path: Path) -> int:
@@ -228,17 +230,14 @@ class VoteStore:
         num_with_winner = 0
         with self._database.transaction() as connection, pq.ParquetWriter(sink, EXPORT_SCHEMA) as writer:
             rows = connection.execute(
-                "SELECT prompt, left_png, right_png, choice, left_model, right_model, left_seed, right_seed FROM votes "
+                "SELECT prompt AS caption, left_png AS jpg_0, right_png AS jpg_1, choice, left_model AS model_0, "
+                "right_model AS model_1, left_seed AS seed_0, right_seed AS seed_1 FROM votes "
                 "JOIN pairs USING (token) WHERE base = ? ORDER BY votes.rowid",
                 (self.base,),
             )
             while batch := rows.fetchmany(64):
-                records = []
-                for prompt, left_png, right_png, choice, *models_and_seeds in batch:
-                    if choice in ("left", "right"):
-                        num_with_winner += 1
-                    values = (prompt, left_png, right_png, LABELS[choice], *models_and_seeds)
-                    records.append(dict(zip(EXPORT_SCHEMA.names, values, strict=True)))
+                num_with_winner += sum(row["choice"] in ("left", "right") for row in batch)
+                records = [dict(row, label_0=LABELS[row["choice"]]) for row in batch]
                 writer.write_batch(pa.RecordBatch.from_pylist(records, schema=EXPORT_SCHEMA))
         if not num_with_winner:
             raise DataError("no vote has a winner yet, so there are no preferences to export")
@@ -246,20 +245,24 @@ class VoteStore:
         return num_with_winner
 
 
-def _parse_side(row: tuple) -> PairSide:
-    model, seed, scores, png = row
-    return PairSide(model=model, seed=seed, scores=json.loads(scores), png=png)
+def _serialize_side(side: PairSide, name: str) -> dict[str, object]:
+    values = {"model": side.model, "seed": side.seed, "scores": json.dumps(dict(side.scores)), "png": side.png}
+    return {f"{name}_{column}": value for column, value in values.items()}
 
 
-def _parse_vote(row: tuple) -> Vote:
-    prompt, left, right, left_scores, right_scores, choice, token, rater = row
+def _parse_side(row: sqlite3.Row, name: str) -> PairSide:
+    scores = json.loads(row[f"{name}_scores"])
+    return PairSide(model=row[f"{name}_model"], seed=row[f"{name}_seed"], scores=scores, png=row[f"{name}_png"])
+
+
+def _parse_vote(pair: sqlite3.Row, choice: str, token: str, rater: str) -> Vote:
     return Vote(
-        prompt=prompt,
-        left=left,
-        right=right,
-        choice=choice,
-        left_scores=json.loads(left_scores),
-        right_scores=json.loads(right_scores),
+        prompt=pair["prompt"],
+        left=pair["left_model"],
+        right=pair["right_model"],
+        choice=cast(Choice, choice),
+        left_scores=json.loads(pair["left_scores"]),
+        right_scores=json.loads(pair["right_scores"]),
         token=token,
         rater=rater,
     )

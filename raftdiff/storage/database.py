@@ -39,13 +39,14 @@ class Database:
         """Context manager for one transaction, which is committed and flushed to disk on exit.
 
         Yields:
-            A new connection, so that threads and processes share only the file.
+            A new connection, so that threads and processes share only the file. Its rows are `sqlite3.Row`.
 
         Raises:
             StorageError: the file is corrupt, or cannot be written. On a full disk, SQLite cannot read it either.
         """
         try:
             with closing(sqlite3.connect(self.path, timeout=30)) as connection:
+                connection.row_factory = sqlite3.Row
                 connection.execute("PRAGMA synchronous = FULL")
                 connection.execute("PRAGMA foreign_keys = ON")
                 with connection:

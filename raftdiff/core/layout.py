@@ -44,6 +44,11 @@ class RunPaths:
         return self.folder / "report.html"
 
     @property
+    def preview_image(self) -> Path:
+        """The previews of all rounds, as one picture. It is written with the report."""
+        return self.folder / "previews.png"
+
+    @property
     def blind_test(self) -> Path:
         """The result of the blind votes on the exported LoRA, which the app writes."""
         return self.folder / "blind_test.json"
@@ -170,6 +175,11 @@ class RunPaths:
         """The store of the samples of held-out prompts without their trigger."""
         return self.evaluation / "without-trigger"
 
+    @property
+    def previews(self) -> Path:
+        """The store of the previews of rounds that were not evaluated."""
+        return self.evaluation / "previews"
+
     def evaluation_at(self, guidance_scale: float) -> Path:
         """Return the store of the held-out samples at a guidance scale."""
         return self.evaluation / f"guidance-{guidance_scale:g}"
@@ -198,7 +208,7 @@ class RunPaths:
         """The files."""
         settings = [self.config, self.given_config]
         records = [self.fingerprints, self.working_directory, self.user_objects, self.upload_record]
-        return [*settings, self.metrics, self.report, self.comfyui_lora, *records]
+        return [*settings, self.metrics, self.report, self.preview_image, self.comfyui_lora, *records]
 
     @property
     def folders(self) -> list[Path]:

@@ -8,11 +8,14 @@ from collections.abc import Sequence
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import RoundReport
+from raftdiff.reporting.previews import NUM_PREVIEWS
+from raftdiff.training.round_size import compute_round_size
 from raftdiff.verdict.sequential import list_full_size_looks, list_other_looks
 
 NUM_NOISE_DRAWS = 8  # of noise and timesteps for each held-out image, the same for every model
 SAMPLES_PER_BLOCK = 256  # see `count_block_rounds`
 MIN_EMPTY_ROUNDS = 2  # in a row that select nothing, before the run stops
+MAX_PREVIEW_FRACTION = 0.03  # of the work of a run
 HELD_OUT_LOSS = "held_out_loss"  # among the training metrics of a round, if supervised training holds out examples
 
 
@@ -40,6 +43,35 @@ def count_rounds_per_checkpoint(config: RunConfig, algorithm: Algorithm) -> int:
     if config.budget:  # only a checkpoint records the passes that the stored samples took
         return 1
     return count_block_rounds(config)
+
+
+def is_preview_due(
+    config: RunConfig, algorithm: Algorithm, round: int, *, num_prompts: int, num_held_out: int, num_examples: int
+) -> bool:
+    """Return whether a round generates previews, unless it is evaluated: each one, or as often as their cost allows.
+
+    The counts are those of the training prompts, the held-out prompts and the examples in `data.path`.
+    """
+    if config.model.modality != "image":
+        return False
+    sampling = config.sampling
+    evaluation = config.evaluation
+    # All work is counted for each round, in units of one evaluation image.
+    if algorithm.trains_on == "data":
+        num_passes = compute_round_size(config.training, num_examples, min_steps=1).num_rows * algorithm.passes(1)
+        round_work = num_passes / (2 * sampling.num_inference_steps)  # guidance doubles the passes of an image
+    else:
+        num_samples = min(num_prompts, config.prompts.per_round or num_prompts) * sampling.samples_per_prompt
+        round_work = num_samples * sampling.num_rollout_steps / sampling.num_inference_steps
+    num_evaluated = min(num_held_out, evaluation.num_interim_prompts or num_held_out) * evaluation.seeds_per_prompt
+    num_evaluations = 1 / evaluation.every + 3 / config.rounds  # with the base model's, and both models' at the end
+    allowed_work = MAX_PREVIEW_FRACTION * (round_work + num_evaluations * num_evaluated)
+
+    interval = math.ceil(NUM_PREVIEWS * (1 - 1 / evaluation.every) / allowed_work)
+    if interval <= 1:
+        return True
+    block_rounds = count_block_rounds(config) if algorithm.samples else 1
+    return round % (block_rounds * math.ceil(interval / block_rounds)) == 0  # so that its LoRA is saved
 
 
 def get_stop_reason(config: RunConfig, reports: Sequence[RoundReport], spent: int) -> str | None:

@@ -258,7 +258,10 @@ def _find_checkpoint_to_resume(context: RunContext) -> Checkpoint | None:
         reason = _get_reason_to_repeat_round(context, checkpoint)
         if reason:
             run.display.log(f"round {checkpoint.round + 1} starts again: {reason}")
-            checkpoint = context.checkpoints.load(checkpoint.round) if checkpoint.round else None
+            start = checkpoint.round
+            if start not in (saved_rounds := context.checkpoints.list_rounds()):  # small rounds are saved in blocks
+                start = max((round for round in saved_rounds if round < start), default=start)
+            checkpoint = context.checkpoints.load(start) if start else None
             skip_messages = []
 
     # The metrics of round 1 are written just before its checkpoint, so two lines do not imply that one existed.
@@ -310,6 +313,8 @@ def _get_reason_to_repeat_round(context: RunContext, checkpoint: Checkpoint) -> 
     run = context.run
     if "sampling.samples_per_prompt" in _diff_settings(run, RunPaths(checkpoint.folder).config):
         return "sampling.samples_per_prompt has changed"
+    if checkpoint.round == run.config.rounds and checkpoint.round not in context.checkpoints.list_rounds():
+        return "the run now ends before it, with a round that has no checkpoint"
     reports = parse_metrics(checkpoint.file(context.paths.metrics.name), context.paths.metrics)
     phase = compute_next_phase(run, reports, decide(run.config, reports, context.checkpoints.list_rounds()))
     if phase.improve:  # the samples are from an earlier round, so repeating this one would not bring them back
@@ -407,6 +412,7 @@ def _discard_later_samples(run: Run, store: SampleStore, checkpoint: Checkpoint 
     num_kept_rounds = count_rounds_per_checkpoint(run.config, run.algorithm) if is_unchanged else 1
     _discard_rounds_after(store, round + num_kept_rounds)
     _discard_rounds_after(SampleStore(store.paths.without_trigger), round)
+    _discard_rounds_after(SampleStore(store.paths.previews), round)
     for folder in [store.paths.folder, *store.paths.final.glob("*")]:
         for evaluation_folder in RunPaths(folder).list_evaluations():
             _discard_rounds_after(SampleStore(evaluation_folder), round)

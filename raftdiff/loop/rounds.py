@@ -20,6 +20,7 @@ from .evaluation.interim import evaluate_base
 from .evaluation_schedule import complete_last_report, evaluate_if_due
 from .folder import publishing
 from .folder.new_run_advice import check_run_format, explain_new_run
+from .previews import draw_previews
 from .prompt_encoding import encode_prompts_ahead
 from .resume import back_up_run, explain_how_to_resume, start_or_resume
 from .round_plans import RoundPlan, plan_rounds
@@ -85,6 +86,7 @@ def take_rounds(context: RunContext, reports: list[RoundReport], *, first_step: 
             context, plan.round, plan.phase, groups, history, num_examples, metrics, base=reports[0].evaluations[0]
         )
         report = evaluate_if_due(context, report, reports)
+        report = draw_previews(context, report)
         publishing.publish_round(context, report, reports)
         reports.append(report)
 

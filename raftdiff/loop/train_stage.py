@@ -15,7 +15,7 @@ from raftdiff.runtime.processes.distributed import any_process
 from raftdiff.training.trainer import ImageRewardFn
 
 from . import time_limit
-from .budget import HELD_OUT_LOSS, count_rounds_per_checkpoint
+from .budget import HELD_OUT_LOSS, count_rounds_per_checkpoint, ends_block
 from .evaluation.held_out_loss import compute_held_out_loss
 from .folder.checkpointing import save_checkpoint
 from .round_plans import RoundPlan
@@ -54,12 +54,16 @@ def update_policy(
         context.display.stage(plan.round, "train", num_steps - plan.first_step)
         return examples
 
+    def after_step(step: int, metrics: Mapping[str, float]) -> None:
+        is_last = step == learner.compute_round_size(len(examples)).num_steps
+        _after_step(context, plan.round, reports, step, metrics, is_last=is_last)
+
     options: dict[str, Any] = {
         "round": plan.round,
         "phase": plan.phase,
         "reward": _make_differentiable_reward(run, reports[0].evaluations[0]),
         "first_step": plan.first_step,
-        "after_step": partial(_after_step, context, plan.round, reports),
+        "after_step": after_step,
         "should_end": partial(time_limit.pause_training_if_late, context, plan.round, reports),
     }
     with context.cost_tracker.stage("train"), context.stop.deferred():
@@ -83,16 +87,26 @@ def _make_differentiable_reward(run: Run, base: Evaluation) -> ImageRewardFn | N
 
 
 def _after_step(
-    context: RunContext, round: int, reports: Sequence[RoundReport], step: int, metrics: Mapping[str, float]
+    context: RunContext,
+    round: int,
+    reports: Sequence[RoundReport],
+    step: int,
+    metrics: Mapping[str, float],
+    *,
+    is_last: bool,
 ) -> None:
-    """Show the progress, save a checkpoint every `training.save_every_steps`, and stop if a process was asked to."""
-    save_every = context.config.training.save_every_steps
-    # A checkpoint within a round needs the one from its start, in case the round must be repeated.
-    has_checkpoint_each_round = count_rounds_per_checkpoint(context.config, context.run.algorithm) == 1
+    """Show the progress, save a checkpoint if one is due, and stop if a process was asked to."""
+    config = context.config
+    algorithm = context.run.algorithm
+    save_every = config.training.save_every_steps
+    has_checkpoint_each_round = count_rounds_per_checkpoint(config, algorithm) == 1
+    # An evaluation or previews may follow the last step of a block, and a stop during them must not repeat it.
+    is_evaluated = round % config.evaluation.every == 0 or round == config.rounds
+    is_block_end = is_last and ends_block(config, algorithm, round, is_evaluated) and context.resume_step is None
     context.display.advance(1, metrics)
     # All processes must agree to stop: one that continued alone would wait for the others forever.
     should_stop = any_process(context.accelerator, bool(context.stop))
-    if (should_stop and has_checkpoint_each_round) or (save_every and step % save_every == 0):
+    if is_block_end or (should_stop and has_checkpoint_each_round) or (save_every and step % save_every == 0):
         save_checkpoint(context, round - 1, step, reports)
     if should_stop:
         context.wait_for_everyone()

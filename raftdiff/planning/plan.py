@@ -29,8 +29,10 @@ from raftdiff.loop.budget import (
     count_rounds_per_checkpoint,
     ends_block,
     get_stop_reason,
+    is_preview_due,
 )
 from raftdiff.loop.run import MAX_REPORT_TIME_FRACTION
+from raftdiff.reporting.previews import NUM_PREVIEWS
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.training.agreement import choose_pairs
 from raftdiff.training.drift import NUM_PROBE_SAMPLES
@@ -38,7 +40,7 @@ from raftdiff.training.round_size import compute_round_size, get_min_steps
 from raftdiff.training.step_size import list_measured_steps, rescales_rounds
 from raftdiff.verdict.sequential import list_looks, needs_fresh_seeds
 
-EVALUATION_STAGES = ("evaluate", "final", "full size")
+EVALUATION_STAGES = ("preview", "evaluate", "final", "full size")
 MEASUREMENT_STAGES = ("agreement", "drift")  # of the step size; a run reports them as part of `train`
 DISK_BYTES_PER_S = 500e6  # assumed: a SATA SSD
 EMPTY_REPORT = RoundReport(round=0, requested=0, scored=0, failed=0, skipped=0, selected=0, rewards={}, training={})
@@ -281,9 +283,10 @@ class Plan:
 
     def _count_checkpoints(self) -> int:
         """Count the checkpoints that the run writes, including those that it deletes later."""
+        count = self._count_blocks()  # after the last step of each
         if count_rounds_per_checkpoint(self.config, self.algorithm) > 1:
-            return self._count_blocks()
-        count = len(self.rounds) - 1
+            return 2 * count
+        count += len(self.rounds) - 1
         if save_every := self.config.training.save_every_steps:
             count += sum(plan.work["train"].steps // save_every for plan in self.rounds if "train" in plan.work)
         return count
@@ -339,7 +342,15 @@ class Plan:
             work["evaluate"] = self._count_evaluation(is_base_model=False)
             if self.held_out_data and algorithm.pairs:
                 work["judge"] = self._count_work("judge", self.held_out_data)
+        elif is_preview_due(
+            config, algorithm, number, num_prompts=self.prompts, num_held_out=self.held_out, num_examples=self.data
+        ):
+            work["preview"] = self._count_previews()
         return RoundPlan(work=work, report=report, skipped_passes=skipped_passes)
+
+    def _count_previews(self) -> StageWork:
+        num_candidates = self.interim_prompts * self.config.evaluation.seeds_per_prompt + bool(self.config.triggers)
+        return self._count_work("evaluate", min(NUM_PREVIEWS, num_candidates))
 
     def _count_first_look(self, rounds: Sequence[RoundPlan]) -> int:
         """Count the samples on fresh seeds that the final evaluation takes even if the gain is clear."""

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 from rich.jupyter import JupyterMixin
 from rich.live import Live
@@ -27,6 +27,9 @@ from raftdiff.verdict.evaluation import HELD_OUT_PAIRS, count_samples
 from .formatting import format_interval
 from .progress import Progress
 from .tables import count_rounds_per_row
+
+if TYPE_CHECKING:
+    from IPython.display import DisplayHandle
 
 REFRESH_INTERVAL_S = 0.5
 LOG_INTERVAL_S = 45.0  # of silence, after which a log without a terminal gets a line
@@ -99,6 +102,7 @@ class TerminalDisplay:
         self.progress = Progress()
         self.on_config(config)
         self._loss = ""
+        self._has_named_previews = False
         self._logged_at = time.monotonic()
         self._live = Live(console=console, get_renderable=self._render, auto_refresh=False, transient=True)
         self._lock = threading.RLock()  # the background thread draws too
@@ -125,6 +129,7 @@ class TerminalDisplay:
         """Count the rounds towards their total, if it is known. See `Display.on_config`."""
         num_rounds = None if config.budget or config.rounds == AUTO else config.rounds
         self.progress = replace(self.progress, num_rounds=num_rounds)
+        self._preview_image = config.paths.preview_image
 
     def stage(self, round: int, name: str, total: int) -> None:
         """Reset the progress bar for a new stage. See `Display.stage`."""
@@ -166,6 +171,13 @@ class TerminalDisplay:
             self.log(" · ".join(parts))
         for problem in problems:
             self.log(f"  {problem}")
+        if self._preview_image.is_file():
+            self._show_previews()
+
+    def _show_previews(self) -> None:
+        if not self._has_named_previews:
+            self.log(f"images by round, updated as it trains: {self._preview_image}")
+            self._has_named_previews = True
 
     def _keep_refreshing(self) -> None:
         while not self._is_closed.wait(REFRESH_INTERVAL_S):
@@ -213,6 +225,7 @@ class NotebookDisplay(TerminalDisplay, JupyterMixin):
     def __init__(self, config: RunConfig):
         super().__init__(Console(quiet=True), config)
         self._lines: list[str] = []
+        self._previews: DisplayHandle | None = None
 
     def __enter__(self) -> Self:
         from IPython.display import display
@@ -223,6 +236,18 @@ class NotebookDisplay(TerminalDisplay, JupyterMixin):
     def __exit__(self, *error: object) -> None:
         super().__exit__(*error)
         self._draw()
+        if self._previews is not None and not any(error):  # the result shows them
+            self._previews.update({"text/plain": ""}, raw=True)
+
+    def _show_previews(self) -> None:
+        """Show the picture itself, in a second output."""
+        from IPython.display import Image, display
+
+        image = Image(self._preview_image.read_bytes(), format="png")
+        if self._previews is None:
+            self._previews = display(image, display_id=True)
+        else:
+            self._previews.update(image)
 
     def log(self, message: str) -> None:
         """Show a message above the progress bar."""

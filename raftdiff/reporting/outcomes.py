@@ -12,6 +12,7 @@ from statistics import fmean
 from raftdiff.config.comparison import CompareConfig
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Evaluation, RoundReport, Sample, StageCost
+from raftdiff.runtime.cost_tracker import UNBUDGETED_STAGES
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.sample_shards import read_tensors
 from raftdiff.storage.samples import open_evaluation_store
@@ -70,7 +71,7 @@ class RunOutcome:
         costs: list[StageCost] = []
         for report in self.reports:
             if report.round <= last_round:
-                costs.extend(cost for cost in report.costs if cost.stage != "evaluate")
+                costs.extend(cost for cost in report.costs if cost.stage not in UNBUDGETED_STAGES)
         return {
             "passes": sum(cost.passes for cost in costs),
             "seconds": sum(cost.seconds for cost in costs),

@@ -23,6 +23,7 @@ ROUND_STAGES = {
     "score": "scoring",
     "log-ratio": "comparing with the base model",
     "train": "training",
+    "preview": "generating previews",
     "evaluate": "evaluating",
     "score held-out": "scoring the evaluation",
     "judge": "evaluating on your data",

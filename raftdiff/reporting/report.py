@@ -26,6 +26,7 @@ from raftdiff.verdict.verdict import Verdict
 from .charts import draw_charts
 from .images import SampleView, embed_image, make_thumbnail, pair_samples, view_pair, view_sample
 from .pages import render_page
+from .previews import write_preview_image
 from .result import Result
 from .tables import build_metric_rows, count_rounds_per_row, group_by_guidance
 
@@ -41,7 +42,7 @@ URL_PATTERN = re.compile(r"[\w+.-]+://")
 
 
 def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sample], after: Sequence[Sample]) -> Path:
-    """Write `report.html` to the run folder atomically.
+    """Write `report.html`, and for images `previews.png`, to the run folder atomically.
 
     Args:
         result: the result so far. Its exported round is shown as the aligned model.
@@ -59,6 +60,7 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
     pair_views = _view_pairs(pair_samples(before, after, MAX_PAIRS))
     match_store = MatchStore(result.folder)
     matches = match_store.read_matches(result.exported.round)
+    previews = result.read_previews()
     html = render_page(
         "report.html.jinja",
         title=config.name,
@@ -67,6 +69,7 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
         tables=group_by_guidance(rows),
         first_pairs=pair_views[:NUM_FIRST_PAIRS],
         more_pairs=pair_views[NUM_FIRST_PAIRS:],
+        previews=previews,
         full_size_pairs=_view_pairs(result.list_final_pairs("full-size")),
         other_pairs=_view_pairs(result.list_final_pairs("other-prompts", MAX_PAIRS)),
         nearest=_view_nearest_examples(after, matches, match_store),
@@ -85,6 +88,8 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
         work=sum_work(reports),
     )
     write_file(result.report_path, html.encode())
+    if previews:
+        write_preview_image(config.paths.preview_image, previews)
     return result.report_path
 
 

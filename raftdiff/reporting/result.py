@@ -30,6 +30,7 @@ from .charts import build_held_out_curves, draw_chart
 from .formatting import format_interval
 from .images import make_pair_grid, pair_samples, view_pair
 from .pages import render_page
+from .previews import Previews, read_previews
 from .sidecars import list_sidecars
 from .tables import MetricRow, build_metric_rows
 from .usage import describe_requirements, describe_usage
@@ -49,7 +50,8 @@ RESIZE_SCRIPT = (  # fits the height of an iframe to its content
 class Result:
     """The result of a run, or of its rounds so far.
 
-    Printed, it is a short paragraph. In a notebook it shows the verdict, images before and after, and curves.
+    Printed, it is a short paragraph. In a notebook it shows the verdict, images before and after and by round, and
+    curves.
     """
 
     config: RunConfig
@@ -268,6 +270,10 @@ class Result:
         store = open_evaluation_store(self.folder, self.base[0].guidance_scale)
         return pair_samples(store.list_samples(0), store.list_samples(self.exported.round), max_pairs)
 
+    def read_previews(self) -> Previews | None:
+        """Read a few images of each round, for the same prompts and seeds. None for a language model."""
+        return read_previews(self.config.paths, self.reports, self.exported.round)
+
     def list_closing_lines(self) -> list[str]:
         """Return the lines that end a run: the verdict, its advice and warnings, and the paths of LoRA and report."""
         lines = [self.verdict.summary, self.verdict.advice, *self.warnings]
@@ -300,6 +306,7 @@ class Result:
             round=self.exported.round,
             gain=format_interval(gain) if gain else None,
             pairs=[(base.prompt.text, view_pair(base, aligned)) for base, aligned in self.list_pairs(MAX_PAIRS)],
+            previews=self.read_previews(),
             charts=[draw_chart(*chart) for chart in build_held_out_curves(self.reports, self.config.trained_rewards)],
             lora_path=self.lora_path,
             report_path=self.report_path,

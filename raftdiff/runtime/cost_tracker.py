@@ -11,6 +11,8 @@ from dataclasses import dataclass
 
 from raftdiff.core.types import RoundReport, StageCost
 
+UNBUDGETED_STAGES = ("evaluate", "preview")  # they show a model, and do not train it
+
 
 @dataclass
 class _OpenStage:
@@ -99,8 +101,8 @@ class TimeBudget:
 
 
 def count_training_passes(reports: Sequence[RoundReport]) -> int:
-    """Count the denoiser passes of a run, excluding evaluation."""
+    """Count the denoiser passes of a run, excluding evaluations and previews."""
     total = 0
     for report in reports:
-        total += sum(cost.passes for cost in report.costs if cost.stage != "evaluate")
+        total += sum(cost.passes for cost in report.costs if cost.stage not in UNBUDGETED_STAGES)
     return total

@@ -67,11 +67,11 @@ def test_second_signal_stops_training_step_at_once(tmp_path):
 
 def test_slow_checkpoint_of_round_is_finished(tmp_path):
     class SlowCheckpoint(ThreeWeights):
-        is_signaled = False
+        num_reads = 0
 
         def adapter_state(self):
-            if not self.is_signaled:  # the round's LoRA and its checkpoint both read the state
-                self.is_signaled = True
+            self.num_reads += 1
+            if self.num_reads == 2:  # the checkpoint of the last step comes first, and then the round's files
                 outlast_grace_period()
             return super().adapter_state()
 

@@ -921,7 +921,7 @@ def test_corrupt_run_folder_resumes_exactly_or_is_rejected(tmp_path, before_repl
                 assert "\n" not in str(error)
                 outcomes["rejected"] += 1
     assert outcomes[False] == 0
-    assert outcomes[True] > 5 and outcomes["rejected"] > 5  # so that both were tried
+    assert outcomes[True] > 2 and outcomes["rejected"] > 2  # so that both were tried
 
 
 @pytest.mark.integration

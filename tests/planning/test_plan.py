@@ -18,7 +18,7 @@ from PIL import Image
 from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.assembly.resolve import resolve
-from raftdiff.config.loading import load_preset
+from raftdiff.config.loading import list_presets, load_preset
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.registry import ALGORITHMS
 from raftdiff.core.reward import DifferentiableReward
@@ -27,6 +27,7 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.planning import probe
 from raftdiff.planning.display import format_plan_details
 from raftdiff.planning.plan import PerformanceEstimate, Plan, StageWork
+from raftdiff.planning.planner import plan_run
 from raftdiff.planning.probe import LONG_PROBE_STEPS, build_measured_plan
 from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.planning.summary import format_summary, list_warnings
@@ -39,6 +40,7 @@ from support.plans import count_reported_passes
 from support.server import serve_replies
 from support.tiny_runs import make_pipeline_run, make_tiny_config, make_tiny_pipeline
 from support.tiny_text import TEXT_ONLY_ALGORITHMS, make_text_config, make_text_run, make_tiny_language_model
+from tools.docs.make_plans import complete_preset
 
 
 def plan(config: RunConfig) -> Plan:
@@ -74,7 +76,8 @@ def test_demo_counts_match_hand_computed_values():
     assert first["drift"] == StageWork(passes=4 + 6 * 4 * 2)
     assert third["drift"] == StageWork(passes=2 * 4 * 2)
     assert third["agreement"] == StageWork(passes=32 * 2)
-    assert list(first) == ["sample", "score", "train", "drift"]
+    assert first["preview"] == StageWork(images=4, passes=60)  # at the mean cost of the two scales
+    assert list(first) == ["sample", "score", "train", "drift", "preview"]
 
 
 ONE_EPOCH = {"steps": None, "epochs": 1}
@@ -397,9 +400,9 @@ def test_time_includes_swapping_rewards_and_saving_weights(tmp_path):
     disk = {"checkpoints": 2e9, "lora": 0.5e9}
     speed = PerformanceEstimate(seconds=each, swap_seconds=0.5, parameters=1, source="", disk=disk)
     made = replace(plan(make_tiny_config(tmp_path)), speed=speed)
-    # two rounds and three evaluations are scored; two checkpoints, two LoRAs and the export are saved
-    assert made.overhead_seconds == {"swap": 2.5, "save": 11.0, "report": 0}
-    assert made.total_seconds == 13.5
+    # two rounds and three evaluations are scored; four checkpoints, two LoRAs and the export are saved
+    assert made.overhead_seconds == {"swap": 2.5, "save": 19.0, "report": 0}
+    assert made.total_seconds == 21.5
 
 
 SDXL = {
@@ -500,6 +503,16 @@ def test_plan_warns_if_host_memory_is_too_small(host_memory, num_warnings):
 
 def test_byte_sizes_use_suitable_unit():
     assert [format_bytes(count) for count in (43_200_000, 1_240_000_000)] == ["43 MB", "1.2 GB"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [name for name in list_presets() if load_preset(name).model.modality == "image"])
+def test_previews_add_at_most_three_percent_to_a_preset(tmp_path, name):
+    made = plan_run(complete_preset(name, tmp_path), probe=False)
+    work = made.seconds if made.speed else {stage: work.passes for stage, work in made.stages.items()}
+    previews = work.pop("preview")
+    print(f"{name}: {previews / sum(work.values()):.1%}")
+    assert previews <= 0.03 * sum(work.values())
 
 
 def test_command_accepts_train_overrides(tmp_path, monkeypatch):

@@ -104,7 +104,7 @@ def test_notebook_repr_shows_verdict_images_and_curves_in_iframe(result_and_outp
     frame = re.fullmatch(r'<iframe srcdoc="([^"]*)" .*></iframe>', result._repr_html_(), re.DOTALL)
     page = unescape(frame[1])
     assert unescape(page).count(result.verdict.message) == 1
-    assert page.count("<img") == 2 * len(PROMPTS) and page.count("<svg") == 4
+    assert page.count("<img") == 2 * len(PROMPTS) + 3 * 4 and page.count("<svg") == 4
 
 
 def test_missing_extra_or_images_raise(result_and_output, monkeypatch):

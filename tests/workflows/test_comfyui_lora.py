@@ -96,7 +96,7 @@ def test_terminal_report_and_card_name_the_file_and_trigger(renamed):
     assert terminal.count("renamed.safetensors") == 1
     assert "renamed.safetensors to ComfyUI/models/loras" in first_screen
     assert "renamed.safetensors to ComfyUI/models/loras" in card
-    assert first_screen.count("<img") == 8
+    assert first_screen.count("<img") == 4
 
 
 @pytest.mark.parametrize("best_round", [1, 2])

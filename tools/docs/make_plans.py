@@ -52,18 +52,23 @@ def fits_table(results: dict[str, Any]) -> str:
     return markdown_table(rows)
 
 
+def complete_preset(name: str, folder: Path) -> RunConfig:
+    """A preset with the votes or example images that it needs, which are written to a folder."""
+    config = load_preset(name)
+    if config.data:
+        path = write_votes(folder, NUM_VOTES)
+        config = config.model_copy(update={"data": config.data.model_copy(update={"path": str(path)})})
+    if any(reward.uses_run_references for reward in config.rewards):
+        config = RunConfig.model_validate(config.model_dump() | {"references": write_example_images(folder)})
+    return config
+
+
 def presets_table(results: dict[str, Any]) -> str:
     """The simulated memory of each preset, and its time as `raftdiff plan --preset NAME --gpu GPU` computes it."""
     rows = [["Preset", "GPU memory", "Host memory", "Updates", *GPUS]]
     for name in large_presets():
-        config = load_preset(name)
         with TemporaryDirectory() as folder:
-            if config.data:
-                path = write_votes(Path(folder), NUM_VOTES)
-                config = config.model_copy(update={"data": config.data.model_copy(update={"path": str(path)})})
-            if any(reward.uses_run_references for reward in config.rewards):
-                references = write_example_images(Path(folder))
-                config = RunConfig.model_validate(config.model_dump() | {"references": references})
+            config = complete_preset(name, Path(folder))
             plans = {gpu: plan_run(config, gpu=gpu) for gpu in GPUS}
 
         simulated = results["presets"][name]

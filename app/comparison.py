@@ -50,8 +50,12 @@ class ComparisonSettings(BaseConfig):
     """Up to 16 seeds. Every model starts from the same noise."""
     loras: Annotated[tuple[str, ...], Field(max_length=8)] = ()
     """Names of the LoRAs to compare with the base model."""
+    strengths: dict[str, Weight] = Field(default={}, max_length=8)
+    """The strength of those among `loras` for which it is not 1."""
     mix: dict[str, Weight] = Field(default={}, max_length=8)
     """The weight of each LoRA in the mix. If any is not 0, the mix is shown as one more model."""
+    trigger: bool = True
+    """Whether the triggers of the LoRAs are added to prompts that lack them. Otherwise they are removed."""
     steps: Annotated[int, Field(ge=1, le=150)] = 25
     guidance: Annotated[float, Field(ge=1, le=50)] | None = None
     height: Size | None = None
@@ -78,7 +82,7 @@ class ComparisonSettings(BaseConfig):
         """The models to compare: the base model, each LoRA, and the mix if it has a nonzero weight."""
         variants = [ModelVariant(name=BASE)]
         for name in self.loras:
-            variants.append(ModelVariant(name=name, weights=((name, 1.0),)))
+            variants.append(ModelVariant(name=name, weights=((name, self.strengths.get(name, 1.0)),)))
         mix_weights = tuple((name, weight) for name, weight in sorted(self.mix.items()) if weight)
         if mix_weights:
             variants.append(ModelVariant(name=MIX, weights=mix_weights))
@@ -88,7 +92,14 @@ class ComparisonSettings(BaseConfig):
         """Return the settings that reproduce one image of the comparison, next to the base model's."""
         loras = (name,) if name in self.loras else ()
         mix = {} if loras or name == BASE else self.mix
-        return self.model_copy(update={"prompts": (prompt,), "seeds": (seed,), "loras": loras, "mix": mix})
+        strengths = {name: self.strengths[name]} if name in self.strengths else {}
+        changes = {"prompts": (prompt,), "seeds": (seed,), "loras": loras, "strengths": strengths, "mix": mix}
+        return self.model_copy(update=changes)
+
+    def prepare_prompt(self, text: str, models: ModelManager, loras: Sequence[str]) -> str:
+        """Remove the web UI syntax of a prompt, and add or remove the triggers of some LoRAs."""
+        text = strip_webui_syntax(text)
+        return models.add_triggers(text, loras) if self.trigger else models.remove_triggers(text, loras)
 
     @property
     def image_settings(self) -> ImageSettings:
@@ -103,6 +114,8 @@ class ComparisonSettings(BaseConfig):
         """
         if not all(self.prompts) and not models.is_unconditional:
             raise ConfigError("Enter a prompt first.")
+        if unused := sorted(self.strengths.keys() - set(self.loras)):
+            raise ConfigError(f"strengths: {unused[0]!r} is not among the LoRAs to compare")
         for name in [*self.loras, *self.mix]:
             get_by_name("LoRA", name, models.loras)
         if self.best_of > 1 and self.rank_by not in models.reward_names:
@@ -115,6 +128,7 @@ class ComparisonSettings(BaseConfig):
         """Return the settings as a URL query string, without the leading `?`. Defaults are omitted."""
         values = self.model_dump(mode="json", exclude_defaults=True)
         values["mix"] = [f"{weight:g}:{name}" for name, weight in self.mix.items() if weight]
+        values["strengths"] = [f"{weight:g}:{name}" for name, weight in self.strengths.items()]
         params = {QUERY_KEYS.get(name, name): value for name, value in values.items()}
         return urlencode(params, doseq=True)
 
@@ -134,11 +148,10 @@ class ComparisonSettings(BaseConfig):
         params = parse_qs(query)
         params.setdefault("prompt", [""])  # unconditional models use the empty prompt
 
-        mix = {}
-        for item in params.get("mix", []):
-            weight, _, lora = item.partition(":")
-            mix[lora] = weight
-        values: dict[str, object] = {"mix": mix}
+        values: dict[str, object] = {}
+        for name in ("strengths", "mix"):
+            items = [item.partition(":") for item in params.get(name, [])]
+            values[name] = {lora: weight for weight, _, lora in items}
         for name, key in QUERY_KEYS.items():
             if key in params:
                 values[name] = params[key]
@@ -237,9 +250,9 @@ def generate_comparison(
     rows: list[ComparisonRow] = []
     num_tasks = len(settings.prompts) * len(settings.variants)
     task_index = 0
-    loras = [name for variant in settings.variants for name, weight in variant.weights if weight > 0]
+    loras = [*settings.loras, *(name for name, weight in sorted(settings.mix.items()) if weight > 0)]
     for text in settings.prompts:
-        prompt = models.add_triggers(strip_webui_syntax(text), loras)
+        prompt = settings.prepare_prompt(text, models, loras)
         columns = {}
         with models.device_queue.acquire(on_status):
             for variant in settings.variants:

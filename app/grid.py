@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 
 from raftdiff.config.loading import validate_settings
 from raftdiff.core.errors import ConfigError
-from raftdiff.data.webui_syntax import strip_webui_syntax
+from raftdiff.core.layout import RunPaths
+from raftdiff.reporting.previews import thin_rounds
+from raftdiff.workflows.runs import resolve_run_folder
 
 from .comparison import ComparisonSettings, make_progress_callback, parse_integers
 from .device import StatusFn, ignore_status
-from .models import GeneratedImage, ImageSettings, ModelManager
+from .models import GeneratedImage, ModelManager
 
 NONE = "(none)"
 SEED = "seed"
@@ -19,6 +22,7 @@ STEPS = "steps"
 GUIDANCE = "guidance scale"
 ROUND = "round"
 AXES = (SEED, WEIGHT, STEPS, GUIDANCE, ROUND)
+DEFAULT_VALUES = {SEED: "0-2", WEIGHT: "0, 0.5, 1, 1.5", STEPS: "5, 10, 20", GUIDANCE: "1, 3, 5, 7", NONE: ""}
 MAX_CELLS = 64
 
 
@@ -27,6 +31,14 @@ Axis = tuple[str, str]
 Values = Mapping[str, float | None]
 Grid = dict[str, dict[str, ComparisonSettings]]
 """The settings of each cell, by the labels of its row and its column."""
+
+
+def suggest_values(axis: str, lora: Path | None) -> str:
+    """Return the values that an axis starts with. For `ROUND`, they are the saved rounds of the LoRA's run, if any."""
+    if axis != ROUND:
+        return DEFAULT_VALUES.get(axis, "")
+    saved_rounds = RunPaths(resolve_run_folder(lora)).list_saved_rounds() if lora else []
+    return ", ".join(map(str, thin_rounds(saved_rounds)))
 
 
 def plan_grid(models: ModelManager, settings: ComparisonSettings, x: Axis, y: Axis) -> Grid:
@@ -55,25 +67,26 @@ def plan_grid(models: ModelManager, settings: ComparisonSettings, x: Axis, y: Ax
     if len(x_values) * len(y_values) > MAX_CELLS:
         raise ConfigError(f"too many images ({len(x_values)} x {len(y_values)}, at most {MAX_CELLS}); use fewer values")
 
-    prompt = models.add_triggers(strip_webui_syntax(settings.prompts[0]), settings.loras[:1])
+    prompt = settings.prepare_prompt(settings.prompts[0], models, settings.loras[:1])
     grid: Grid = {}
     for y_value in y_values:
         cells = {}
         for x_value in x_values:
             values = {SEED: settings.seeds[0], y_name: y_value, x_name: x_value}
-            cells[_format_label(x_name, x_value)] = _build_cell(models, prompt, lora, values, settings.image_settings)
+            cells[_format_label(x_name, x_value)] = _build_cell(models, prompt, lora, values, settings)
         grid[_format_label(y_name, y_value)] = cells
     return grid
 
 
 def _build_cell(
-    models: ModelManager, prompt: str, lora: str | None, values: Values, defaults: ImageSettings
+    models: ModelManager, prompt: str, lora: str | None, values: Values, settings: ComparisonSettings
 ) -> ComparisonSettings:
     fields: dict[str, object] = {
-        **vars(defaults),
+        **vars(settings.image_settings),
+        "trigger": settings.trigger,
         "prompts": [prompt],
         "seeds": [values[SEED]],
-        "mix": {lora: values.get(WEIGHT, 1.0)} if lora else {},
+        "mix": {lora: values.get(WEIGHT, settings.strengths.get(lora, 1.0))} if lora else {},
     }
     fields |= {name: values[axis] for name, axis in (("steps", STEPS), ("guidance", GUIDANCE)) if axis in values}
     cell = validate_settings(ComparisonSettings, fields, where="grid")

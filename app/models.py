@@ -22,7 +22,7 @@ from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError, WeightsError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.data.triggers import add_trigger
+from raftdiff.data.triggers import add_trigger, remove_triggers
 from raftdiff.pipelines.diffusion.configuration import configure_pipeline
 from raftdiff.pipelines.diffusion.guidance import GuidanceArgument
 from raftdiff.pipelines.diffusion.introspection import check_pipeline, get_size_multiple
@@ -174,11 +174,22 @@ class ModelManager:
 
     def add_triggers(self, prompt: str, loras: Sequence[str], index: int = 0) -> str:
         """Add the triggers of some LoRAs and of the base model to a prompt that lacks them. See `add_trigger`."""
+        return self._reword(prompt, add_trigger(prompt, self.list_triggers(loras), index))
+
+    def remove_triggers(self, prompt: str, loras: Sequence[str]) -> str:
+        """Remove the same triggers from a prompt. See `remove_triggers`."""
+        return self._reword(prompt, remove_triggers(prompt, self.list_triggers(loras)))
+
+    def list_triggers(self, loras: Sequence[str]) -> list[str]:
+        """Return the triggers that the base model needs with some LoRAs. See `combine_triggers`."""
         if self.is_unconditional:
-            return prompt
+            return []
         triggers = [read_lora_triggers(self.loras[name].path) for name in loras]
-        text = add_trigger(prompt, combine_triggers([*triggers, read_base_triggers(self.model)]), index)
-        if prompt in self._prompts_with_images:  # their text identifies their images
+        return combine_triggers([*triggers, read_base_triggers(self.model)])
+
+    def _reword(self, prompt: str, text: str) -> str:
+        """Let a new text stand for the input images of a prompt, which its text identifies."""
+        if prompt in self._prompts_with_images:
             self._prompts_with_images.setdefault(text, self._prompts_with_images[prompt])
         return text
 

@@ -14,11 +14,11 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.core.suggestions import suggest_name
-from raftdiff.core.types import RoundReport, Sample
+from raftdiff.core.types import RoundReport
 from raftdiff.reporting.result import Result
 from raftdiff.storage.lock import is_locked
 from raftdiff.storage.metrics import read_metrics
-from raftdiff.storage.samples import SampleStore, open_evaluation_store
+from raftdiff.workflows.saved_run import SavedRun
 
 T = TypeVar("T")
 
@@ -125,25 +125,22 @@ class RunFolder:
         """The verdict and the exported round, or None before a trained round is evaluated."""
         return Result.from_reports(self.config, self.reports) if len(self.evaluated) > 1 else None
 
-    # -- samples --------------------------------------------------------------------------------------------------
+    def read_result_after(self, round: int) -> Result:
+        """Return the result as it was when the run ended with an earlier round."""
+        return Result.from_reports(self.config, self.reports[: round + 1])
 
     @property
-    def latest_batch(self) -> tuple[str, list[Sample]]:
-        """A caption and the samples of the most recent batch, even if its round is unfinished."""
-        stores = {"training prompts": SampleStore(self.path), "held-out prompts": self._evaluation_store}
-        for split, store in stores.items():
-            for round in reversed(store.rounds()):
-                batch = store.list_shard(round, store.shards(round)[-1])
-                model = f"round {round}" if round else "base model"
-                return f"{model}, {split}", batch or []
-        return "", []
+    def offered_round(self) -> int | None:
+        """The round whose LoRA the run offers: the best evaluated one, or else the last saved one, if there is any."""
+        if not self.trains_image_lora:
+            return None
+        if self.result:
+            return self.result.verdict.round
+        return max((round for round in self.paths.list_saved_rounds() if round <= self.rounds_done), default=None)
 
-    @property
-    def _evaluation_store(self) -> SampleStore:
-        """The held-out samples at the first guidance scale."""
-        if self.evaluated:
-            return open_evaluation_store(self.path, self.evaluated[0].evaluations[0].guidance_scale)
-        return SampleStore(next(iter(self.paths.list_evaluations()), self.paths.evaluation))
+    def find_round_lora(self, round: int) -> tuple[str, Path]:
+        """Return a name for the LoRA of a round, and its folder. See `SavedRun.find_lora` for errors."""
+        return f"{self.path.resolve().name}-round-{round}", SavedRun(config=self.config, round=round).find_lora()
 
 
 def get_mtime(path: Path) -> int:

@@ -186,8 +186,8 @@ def _find_lora(path: Path, round: int | None) -> tuple[LoraFile, RunFolder | Non
     """Find the LoRA at a path from the command line, and the run that trained it if that is known."""
     if round is not None:
         run = RunFolder(resolve_run_folder(path), path.resolve().name)
-        lora = SavedRun(config=run.config, round=round).find_lora()
-        return LoraFile(name=f"{run.path.resolve().name}-round-{round}", path=lora), run
+        name, lora = run.find_round_lora(round)
+        return LoraFile(name=name, path=lora), run
     folder = RunPaths(path).lora if RunPaths(path).has_run else path
     if not (folder.is_dir() or folder.suffix == ".safetensors") or not folder.exists():
         raise WeightsError(f"{path} has no LoRA; give a run folder, a LoRA folder or a .safetensors file")

@@ -54,7 +54,7 @@ class Workspace:
         self.device_queue = DeviceQueue()
         self._lock = RLock()
         self._template: RunConfig | None = None  # has the selected model, unless that is the one of `config`
-        self._uploads: list[LoraFile] = []
+        self._added_loras: list[LoraFile] = []
         self.vote_on(None)
         self.warnings: list[str] = []
         self._arena: Arena | None = None
@@ -79,7 +79,7 @@ class Workspace:
             self.unload()
             self.model = saved.config.model
             self._template = None if is_same_model(self.model, self._first_model) else saved.config
-            self._uploads = []
+            self._added_loras = []
             self.vote_on(None)
 
     def vote_on(self, run: str | None, prompts: Sequence[str] = (), name: str = "votes") -> None:
@@ -146,15 +146,23 @@ class Workspace:
 
     def add_upload(self, path: Path) -> str:
         """Register a LoRA file for the selected model, and return its name. See `ModelManager.add_lora`."""
+        return self._add_lora(LoraFile(name=path.stem, path=path))
+
+    def add_round(self, run: RunFolder, round: int) -> str:
+        """Register the LoRA of a round for the selected model, and return its name. See `RunFolder.find_round_lora`."""
+        name, path = run.find_round_lora(round)
+        return self.load().models.find_lora_name(path) or self._add_lora(LoraFile(name=name, path=path))
+
+    def _add_lora(self, file: LoraFile) -> str:
         models = self.load().models
-        lora = deduplicate_name(LoraFile(name=path.stem, path=path), models.loras)
+        lora = deduplicate_name(file, models.loras)
         models.add_lora(lora)
-        self._uploads.append(lora)
+        self._added_loras.append(lora)
         return lora.name
 
     def _load_arena(self) -> Arena:
         state = load_app_state(self.config, self.runs, self.device, self._template)
-        loras = [*state.loras, *self._uploads]
+        loras = [*state.loras, *self._added_loras]
         models = ModelManager(
             state.model,
             loras,

@@ -20,15 +20,18 @@ from raftdiff.app.comparison import (
 )
 from raftdiff.app.device import Cancelled, SessionRequests
 from raftdiff.app.gallery import Gallery
-from raftdiff.app.grid import AXES, NONE, SEED, WEIGHT, generate_grid, plan_grid
+from raftdiff.app.grid import AXES, DEFAULT_VALUES, NONE, ROUND, SEED, WEIGHT, generate_grid, plan_grid, suggest_values
 from raftdiff.app.models import BASE, GeneratedImage, ModelManager
-from raftdiff.app.runs import get_by_name, get_mtime
+from raftdiff.app.runs import RunFolder, get_by_name, get_mtime
 from raftdiff.app.state import build_image_reward
 from raftdiff.app.training.form import split_lines
 from raftdiff.app.training.templates import ConfigTemplates
 from raftdiff.app.workspace import DeviceBusyError, Workspace
 from raftdiff.config.loading import validate_settings
 from raftdiff.core.errors import ConfigError
+from raftdiff.core.fields import PositiveInt
+from raftdiff.core.registry import validate_type
+from raftdiff.reporting.previews import read_previews
 from raftdiff.storage.files import write_file
 
 from . import pages
@@ -53,7 +56,7 @@ UPDATE_URL_JS = """(link) => {
   if (link && document.body.dataset.tab === "compare") history.replaceState(null, "", link);
 }"""
 HINT = "Every model starts from the same noise, so all differences come from the model."
-STRENGTH_HINT = "Move it to add an image at that strength. Several LoRAs mix."
+TRIGGER_HINT = "Turn it off to see what a LoRA does to prompts without its trigger."
 
 
 @dataclass(frozen=True)
@@ -86,8 +89,8 @@ class CompareTab:
             with gr.Column(scale=2, min_width=320, elem_id="rd-results"):
                 self.status = create_html(id="rd-compare-status")
                 with gr.Row(elem_id="rd-mix"):
-                    style: EventOptions = {"step": 0.05, "info": STRENGTH_HINT, "min_width": 260, "visible": False}
-                    self.weights = [gr.Slider(-2, 2, 0, elem_id=f"rd-weight-{i}", **style) for i in range(MAX_SLIDERS)]
+                    style: EventOptions = {"step": 0.05, "min_width": 260, "visible": False}
+                    self.weights = [gr.Slider(-2, 2, 1, elem_id=f"rd-weight-{i}", **style) for i in range(MAX_SLIDERS)]
                 self.results = create_html(id="rd-board")
                 self.download = gr.DownloadButton("Download images and settings", visible=False, elem_id="rd-archive")
         with gr.Accordion("Gallery of earlier images", open=False, elem_id="rd-gallery-section") as accordion:
@@ -95,7 +98,7 @@ class CompareTab:
         self.link = gr.Textbox(visible=False)
         self.shown_model = gr.State(None)
         self.requests = SessionRequests(page)
-        fields = [self.prompts, self.seeds, self.loras, *self.weights]
+        fields = [self.prompts, self.seeds, self.loras, self.trigger, self.mix, *self.weights]
         fields += [self.steps, self.guidance, self.width, self.height, self.best_of, self.rank_by]
         form: set[Value] = {*fields, self.lora_names, self.shown_model}
         outputs = [self.status, self.results, self.link, self.download]
@@ -112,6 +115,7 @@ class CompareTab:
             **options,
         )
         triggers = [self.generate_button.click, self.prompts.submit, *(weight.release for weight in self.weights)]
+        triggers += [self.trigger.input, self.mix.input]
         reward_added = self.reward.select(self._add_reward, self.reward, self.rank_by, **options)
         for event in (
             opened.success(self._generate, self.pending, outputs, **options),
@@ -123,7 +127,12 @@ class CompareTab:
             finish_action(event)
         finish_action(self.cancel_button.click(self.requests.stop, None, None, **PRIVATE_EVENT))
         gr.on([on_edit(field) for field in fields], self._save, form, None, trigger_mode="always_last", **PRIVATE_EVENT)
-        self.loras.input(self._show_sliders, form, self.weights, trigger_mode="always_last", **PRIVATE_EVENT)
+        latest: EventOptions = PRIVATE_EVENT | {"trigger_mode": "always_last"}
+        self.loras.input(self._show_lora_options, form, [*self.weights, self.trigger, self.mix], **latest)
+        x, x_values, y, y_values = self.axes
+        for axis, values in ((x, x_values), (y, y_values)):
+            on_edit(axis)(self._suggest_values, [axis, self.loras], values, **latest)
+            self.loras.input(self._suggest_rounds, [axis, self.loras], values, **latest)
         self.file.upload(self._add_file, [self.file, self.loras], [*form, self.file, self.status], **PRIVATE_EVENT)
 
     def _build_form(self) -> None:
@@ -131,6 +140,8 @@ class CompareTab:
         self.prompts = gr.Textbox(label="Prompts, one per line", lines=2, elem_id="rd-prompts", max_length=20_000)
         self.seeds = gr.Textbox(label="Seeds", elem_id="rd-seeds", max_length=200)
         self.loras = gr.CheckboxGroup([], label="LoRAs to compare with the base model", elem_id="rd-loras")
+        self.trigger = gr.Checkbox(True, label="Use the trigger", info=TRIGGER_HINT, elem_id="rd-use-trigger")
+        self.mix = gr.Checkbox(False, label="Also mix the LoRAs in one image", elem_id="rd-use-mix")
         self.lora_names = gr.State([])  # in the order of the sliders
         with gr.Row():
             self.generate_button = create_action("Generate", id="rd-draw", variant="primary")
@@ -138,9 +149,9 @@ class CompareTab:
         with gr.Accordion("Grid for the first prompt and LoRA", open=False, elem_id="rd-grid"):
             self.axes = [
                 gr.Dropdown(list(AXES), value=WEIGHT, label="Columns", elem_id="rd-x"),
-                gr.Textbox("0, 0.5, 1, 1.5", label="Column values", elem_id="rd-xs", max_length=200),
+                gr.Textbox(DEFAULT_VALUES[WEIGHT], label="Column values", elem_id="rd-xs", max_length=200),
                 gr.Dropdown([NONE, *AXES], value=SEED, label="Rows", elem_id="rd-y"),
-                gr.Textbox("0-2", label="Row values", elem_id="rd-ys", max_length=200),
+                gr.Textbox(DEFAULT_VALUES[SEED], label="Row values", elem_id="rd-ys", max_length=200),
             ]
             self.grid_button = create_action("Generate grid", id="rd-grid-draw")
         with gr.Accordion("Upload a LoRA", open=False, visible=self.workspace.config.can_train, elem_id="rd-add-lora"):
@@ -161,8 +172,8 @@ class CompareTab:
     def _open(self, link: str, selected: list[str], shown_model: str | None, shown_loras: list[str]) -> Updates:
         """Fill in the form for the run or the settings in the link. Without either, tick the LoRAs that are new."""
         workspace = self.workspace
-        run_name = parse_link(link).get("run")
-        run = workspace.runs.open(run_name) if run_name else None
+        params = parse_link(link)
+        run = workspace.runs.open(params["run"]) if "run" in params else None
         if run:
             workspace.select(run.config)
         try:
@@ -170,11 +181,8 @@ class CompareTab:
         except DeviceBusyError as error:
             return {self.pending: None, self.shown_model: None, self.results: pages.render_placeholder(str(error))}
         settings = ComparisonSettings.from_query(link.removeprefix("?"))
-        if run and run.lora:
-            pairs = run.result.list_pairs(1) if run.result else []
-            prompts = tuple(sample.prompt.text[:1000] for sample, _ in pairs) or workspace.defaults.prompts
-            changes = {"prompts": prompts, "loras": (models.find_lora_name(run.lora),)}
-            settings = workspace.defaults.model_copy(update=changes | asdict(get_image_settings(run.config)))
+        if run and (run.lora or "round" in params):
+            settings = self._make_run_settings(models, run, params.get("round"))
         if settings is None and shown_model == models.model.path:
             new_loras = [name for name in models.loras if name not in shown_loras]
             return {self.pending: None, **(self._list_loras(models, new_loras + selected, {}) if new_loras else {})}
@@ -184,7 +192,8 @@ class CompareTab:
         draft = self._drafts.get(models.model.path) if not run and settings in (None, latest_settings) else None
         if settings is None:
             newest = sorted(models.loras, key=lambda name: -get_mtime(models.loras[name].path))
-            settings = draft = (draft or workspace.defaults).model_copy(update={"loras": tuple(newest[:3]), "mix": {}})
+            changes = {"loras": tuple(newest[:3]), "strengths": {}, "mix": {}}
+            settings = draft = (draft or workspace.defaults).model_copy(update=changes)
         updates = self._fill_form(models, draft or settings)
         if run:
             return updates | {self.pending: _Board(settings), self.results: pages.render_status("Generating…", "busy")}
@@ -194,12 +203,27 @@ class CompareTab:
         # Any site can link to settings, so those that the user has not generated before wait for a click.
         return updates | {self.pending: None, self.results: pages.render_placeholder("Click Generate", HINT)}
 
+    def _make_run_settings(self, models: ModelManager, run: RunFolder, round: str | None) -> ComparisonSettings:
+        """Return the settings that try the LoRA of a run, or of one of its rounds, on the prompt of its previews."""
+        defaults = self.workspace.defaults
+        if round is None:
+            lora = models.find_lora_name(run.paths.lora)
+        else:
+            lora = self.workspace.add_round(run, validate_type(round, PositiveInt, "this link: round"))
+        previews = read_previews(run.paths, run.reports[:1])
+        prompts = (previews.rows[0].samples[0].prompt.text[:1000],) if previews else defaults.prompts
+        changes = {"prompts": prompts, "loras": (lora,), **asdict(get_image_settings(run.config))}
+        return defaults.model_copy(update=changes)
+
     def _fill_form(self, models: ModelManager, settings: ComparisonSettings) -> Updates:
         rewards = models.reward_names
         rank_by = settings.rank_by if settings.rank_by in rewards else next(iter(rewards), None)
         guidance = settings.guidance or models.guidance.default
         missing = sorted({*settings.loras, *settings.mix} - models.loras.keys())
-        return self._list_loras(models, settings.loras, settings.mix) | {
+        selected = [*settings.loras, *settings.mix]
+        return self._list_loras(models, selected, settings.strengths | settings.mix) | {
+            self.trigger: gr.Checkbox(settings.trigger, visible=_has_trigger(models, selected)),
+            self.mix: gr.Checkbox(len(settings.mix) > 1, visible=len(set(selected)) > 1),
             self.shown_model: models.model.path,
             self.status: pages.render_status(f"This model has no LoRA {missing[0]}.", "error") if missing else "",
             self.prompts: "\n".join(settings.prompts),
@@ -212,20 +236,38 @@ class CompareTab:
             self.rank_by: gr.Dropdown(rewards, value=rank_by),
         }
 
-    def _list_loras(self, models: ModelManager, selected: Sequence[str], mix: Mapping[str, float]) -> Updates:
+    def _list_loras(self, models: ModelManager, selected: Sequence[str], strengths: Mapping[str, float]) -> Updates:
         """List the LoRAs. Those in use come first, so that they get a slider."""
-        names = [name for name in dict.fromkeys([*selected, *mix, *models.loras]) if name in models.loras]
+        names = [name for name in dict.fromkeys([*selected, *models.loras]) if name in models.loras]
         ticked = [name for name in names if name in selected]
-        updates: Updates = {slider: gr.Slider(value=0, visible=False) for slider in self.weights}
+        updates: Updates = {slider: gr.Slider(value=1, visible=False) for slider in self.weights}
         for slider, name in zip(self.weights, names, strict=False):
-            updates[slider] = gr.Slider(value=mix.get(name, 0), label=name, visible=name in ticked or name in mix)
+            updates[slider] = gr.Slider(
+                value=strengths.get(name, 1), label=f"Strength of {name}", visible=name in ticked
+            )
         choices = gr.CheckboxGroup(names, value=ticked, visible=bool(names))
-        return updates | {self.lora_names: names, self.loras: choices}
+        return updates | self._show_switches(models, ticked) | {self.lora_names: names, self.loras: choices}
 
-    def _show_sliders(self, form: Form) -> Updates:
-        """Show the sliders of the LoRAs that are ticked or in the mix."""
+    def _show_lora_options(self, form: Form) -> Updates:
+        """Show the sliders of the ticked LoRAs, and the switches that apply to them."""
+        ticked = form[self.loras]
         sliders = zip(form[self.lora_names], self.weights, strict=False)
-        return {slider: gr.Slider(visible=name in form[self.loras] or form[slider] != 0) for name, slider in sliders}
+        updates: Updates = {slider: gr.Slider(visible=name in ticked) for name, slider in sliders}
+        return updates | self._show_switches(self.workspace.load().models, ticked)
+
+    def _show_switches(self, models: ModelManager, ticked: Sequence[str]) -> Updates:
+        return {
+            self.trigger: gr.Checkbox(visible=_has_trigger(models, ticked)),
+            self.mix: gr.Checkbox(visible=len(ticked) > 1),
+        }
+
+    def _suggest_values(self, axis: str, ticked: list[str]) -> str:
+        lora = get_by_name("LoRA", ticked[0], self.workspace.load().models.loras) if ticked else None
+        return suggest_values(axis, lora.path if lora else None)
+
+    def _suggest_rounds(self, axis: str, ticked: list[str]) -> Value:
+        """Follow another choice of LoRAs, whose run has saved other rounds."""
+        return self._suggest_values(axis, ticked) if axis == ROUND else gr.skip()
 
     def _save(self, form: Form) -> None:
         with suppress(ConfigError):  # Generate reports it
@@ -234,13 +276,16 @@ class CompareTab:
     def _read_form(self, form: Form) -> ComparisonSettings:
         if form[self.shown_model] != self.workspace.model.path:
             raise ConfigError("the model has changed; open Compare again")
-        sliders = zip(form[self.lora_names], self.weights, strict=False)
+        sliders = dict(zip(form[self.lora_names], self.weights, strict=False))
+        strengths = {name: form[sliders[name]] if name in sliders else 1 for name in form[self.loras] or []}
         fields: dict[str, object] = {
             "prompts": split_lines(form[self.prompts]) or [""],
             "seeds": parse_integers(form[self.seeds] or "0", "seeds"),
             "steps": form[self.steps],
-            "loras": form[self.loras] or [],
-            "mix": {name: form[slider] for name, slider in sliders if form[slider]},
+            "loras": list(strengths),
+            "strengths": {name: strength for name, strength in strengths.items() if strength != 1},
+            "mix": strengths if form[self.mix] and len(strengths) > 1 else {},
+            "trigger": form[self.trigger],
             "guidance": form[self.guidance] if self.workspace.has_guidance else None,
             "width": form[self.width] or None,
             "height": form[self.height] or None,
@@ -298,7 +343,8 @@ class CompareTab:
     ) -> Iterator[Updates]:
         rows: list[ComparisonRow] = []
         for rows in generate_comparison(settings, models, self.requests.start(request)):
-            yield {self.results: pages.render("board", rows=rows, best_of=settings.best_of)}
+            board = pages.render("board", rows=rows, best_of=settings.best_of, strengths=settings.strengths)
+            yield {self.results: board}
         # Each session has one archive. The client chooses the session id, so it is hashed before use in a path.
         session_folder = hashlib.sha256(str(request.session_hash).encode()).hexdigest()[:16]
         download = self.folder / session_folder / "raftdiff-images.zip"
@@ -330,3 +376,7 @@ class CompareTab:
             self.status: pages.render_status(f"Generated {len(images)} images.", "done"),
             self.download: gr.DownloadButton(visible=False),
         }
+
+
+def _has_trigger(models: ModelManager, loras: Sequence[str]) -> bool:
+    return bool(models.list_triggers([name for name in loras if name in models.loras]))

@@ -8,13 +8,17 @@ import gradio as gr
 
 from raftdiff.app.runs import RunFolder, get_by_name, get_mtime
 from raftdiff.app.security import DOWNLOAD_URL
+from raftdiff.app.training.queue import ACTIVE_STATUSES
 from raftdiff.app.training.templates import get_goal
 from raftdiff.app.workspace import Workspace
 from raftdiff.assembly.resolve import resolve
+from raftdiff.config.schema import AUTO
 from raftdiff.core.errors import ConfigError
 from raftdiff.loop.folder.new_run_advice import check_run_format
 from raftdiff.reporting.charts import draw_charts
 from raftdiff.reporting.images import view_pair
+from raftdiff.reporting.previews import read_previews
+from raftdiff.reporting.result import Result
 from raftdiff.reward_models.preferences.votes import describe_vote_model
 from raftdiff.storage.blind_votes import read_blind_test
 
@@ -31,7 +35,7 @@ from .widgets import (
     parse_link,
 )
 
-NUM_PAIRS = 4
+NUM_PAIRS = 2
 
 
 class LoraTab:
@@ -81,11 +85,10 @@ class LoraTab:
                 self.log: pages.render("log", text=output),
             }
             is_training = self.queue.get_status(name) in ("training", "stopping")
-            sample_ids = [sample.id for sample in run.latest_batch[1]] if run and is_training else None
-            version = run and (len(run.reports), get_mtime(run.paths.lora), get_mtime(run.paths.blind_test))
-            signature = (name, sample_ids, version)
+            signature = (name, is_training, run and _get_version(run))
             if signature != last_signature:
-                updates |= {self.details: render_details(run, is_training) if run else "", self.signature: signature}
+                details = render_details(run, self._find_result(run), is_training) if run else ""
+                updates |= {self.details: details, self.signature: signature}
             return updates
         except Exception as error:  # one broken folder must not hide the others
             cleared: Updates = {self.details: "", self.log: "", self.signature: None}
@@ -96,6 +99,30 @@ class LoraTab:
         get_by_name("run", name, dict.fromkeys(self.workspace.list_run_names()))
         return self.workspace.runs.open(name) if name in self.workspace.runs.names() else None
 
+    def _list_earlier_ends(self, run: RunFolder) -> list[int]:
+        """List the rounds after which "Keep improving" has added others."""
+        return [round for round in self.queue.list_earlier_ends(run.name) if 0 < round < run.rounds_done]
+
+    def _find_result(self, run: RunFolder) -> Result | None:
+        """Return the result from when the run first exported its best round. Rounds that lose leave its figures."""
+        if run.result is None:
+            return None
+        earlier_results = map(run.read_result_after, self._list_earlier_ends(run))
+        return next((each for each in earlier_results if each.verdict.round == run.result.verdict.round), run.result)
+
+    def _describe_further_rounds(self, run: RunFolder) -> str:
+        """Say what the last "Keep improving" has changed, if there was one."""
+        ends = self._list_earlier_ends(run)
+        if not ends or run.result is None:
+            return ""
+        first = ends[-1] + 1
+        rounds = f"Round {first}" if first == run.rounds_done else f"Rounds {first} to {run.rounds_done}"
+        before = run.read_result_after(ends[-1]).verdict.round
+        after = run.result.verdict.round
+        if after == before:
+            return f"{rounds} did not beat round {before}, so the file is unchanged."
+        return f"{rounds} changed the file: it is now round {after} instead of round {before}. Download it again."
+
     def _render_summary(self, name: str, run: RunFolder | None) -> str:
         status = self.queue.get_status(name)
         is_queued = name in self.queue.list_active()
@@ -105,7 +132,11 @@ class LoraTab:
             "lora",
             name=name,
             run=run,
+            result=self._find_result(run) if run and status not in ACTIVE_STATUSES else None,
+            change=self._describe_further_rounds(run) if run and status == "finished" else "",
+            num_further_rounds=run and _count_further_rounds(run),
             status=status,
+            is_active=status in ACTIVE_STATUSES,
             is_queued=is_queued,
             progress=self.queue.read_progress(name),
             now=time.time(),
@@ -127,25 +158,47 @@ class LoraTab:
             self.workspace.select(run.config)
             self.workspace.vote_on(name)
             return self._render_summary(name, run), make_link("vote")
-        else:
-            self.queue.resume(name, self._extend_rounds(run) if run and action == "improve" else None)
+        elif action == "improve" and run:
+            self._check_can_improve(run)
+            self.queue.extend(name, run.rounds_done, _count_further_rounds(run))
             self.workspace.make_room_for_training()
+        elif action == "resume":
+            self.queue.resume(name)
+            self.workspace.make_room_for_training()
+        else:
+            raise ConfigError(f"{name} has no action {action!r}; reload the page")
         return self._render_summary(name, run), make_link("lora", run=name)
 
-    def _extend_rounds(self, run: RunFolder) -> int:
-        """Return the new total for a run that trains as many rounds again as it began with."""
+    def _check_can_improve(self, run: RunFolder) -> None:
         check_run_format(run.path)
         if run.rounds_done < run.config.rounds and not (run.config.minutes or self.queue.was_stopped(run.name)):
             raise ConfigError(f"{run.name} ended early, and would do so again; its log says why. Train a new LoRA")
-        return run.rounds_done + resolve(run.given_config).rounds
 
 
-def render_details(run: RunFolder, is_training: bool) -> str:
-    """Render the newest images of a run, or its pairs of before and after, and then the chart of its reward."""
-    pairs = run.result.list_pairs(NUM_PAIRS) if run.result and not is_training else []
+def _count_further_rounds(run: RunFolder) -> int:
+    """Return the number of rounds that a run began with."""
+    given = run.given_config
+    return given.rounds if given.rounds != AUTO else resolve(given).rounds
+
+
+def _get_version(run: RunFolder) -> object:
+    """Return a value that changes with the images and figures of a run."""
+    paths = run.paths
+    return len(run.reports), len(run.evaluated), get_mtime(paths.lora), get_mtime(paths.blind_test)
+
+
+def render_details(run: RunFolder, result: Result | None, is_training: bool) -> str:
+    """Render the pairs of before and after unless the run is training, its images by round, and its evaluation."""
+    pairs = result.list_pairs(NUM_PAIRS) if result and not is_training else []
+    previews = read_previews(run.paths, run.reports, result.verdict.round if result else 0)
+    previewed_rounds = [row.round for row in previews.rows] if previews else []
     return pages.render(
         "run",
         run=run,
+        result=result,
+        is_training=is_training,
+        previews=previews,
+        other_rounds=[round for round in run.paths.list_saved_rounds() if round not in previewed_rounds],
         pairs=[(before.prompt.text, view_pair(before, after)) for before, after in pairs],
         vote_reward=describe_vote_model(run.paths.reward) if run.paths.reward.exists() else "",
         chart=draw_charts(run.reports, run.config.trained_rewards)[0] if run.result else None,

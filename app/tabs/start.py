@@ -22,6 +22,8 @@ from raftdiff.app.training.form import (
     NO_TRIGGER,
     RECOMMENDED,
     read_algorithm,
+    read_captions,
+    read_name,
     read_photos,
     read_prompts,
     read_rewards,
@@ -31,7 +33,7 @@ from raftdiff.app.training.templates import ConfigTemplates
 from raftdiff.app.workspace import Workspace
 from raftdiff.assembly.resolve import resolve
 from raftdiff.assembly.triggers import AmbiguousTriggerError, format_candidates
-from raftdiff.config.schema import RunConfig, check_folder_name
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.core.registry import ALGORITHMS
 from raftdiff.data.image_folders import CAPTION_EXTENSIONS
@@ -77,6 +79,7 @@ SETTINGS = {
     "adapter.rank": "LoRA rank",
     "seed": "Seed",
 }
+SAMPLING_SETTINGS = ("prompts.per_round", "sampling.samples_per_prompt")  # which training on photos does not read
 # A plan simulates the selection of every round, so a mistyped number would block all later live estimates.
 MAX_LIVE_ROUNDS = 1_000
 MAX_LIVE_SAMPLES_PER_PROMPT = 1_024
@@ -87,6 +90,8 @@ IMAGE_BOX: EventOptions = {"file_count": "multiple", "file_types": ["image", *CA
 MODEL_HINT = "Choose one, or type a Hub name or your checkpoint's path. shapes is only for practice, without a GPU."
 ADVANCED = "Algorithm and other settings"
 AVOID = "Images to avoid"
+AVOID_HINT = "They count against a round when the best one is chosen, and in training if the algorithm uses rewards."
+PROMPT_LABELS = {False: "Prompts (optional)", True: "Prompts to preview and evaluate (optional)"}  # by `_is_supervised`
 TRIGGER_HINT = "A rare word that stands for your photos in a prompt, such as “sks dog”."
 
 
@@ -119,18 +124,22 @@ class StartTab:
         self.requests = SessionRequests(page)
 
         fields = [self.goal, self.model, self.reward, self.principle, self.trigger, self.prompts, self.name]
-        fields += [self.algorithm, self.weights, self.held_out, *self.settings.values()]
+        fields += [self.algorithm, self.weights, self.held_out, self.captions, *self.settings.values()]
         self.form: set[Value] = {*fields, self.liked, self.disliked}
         uploads = [event for box in (self.liked, self.disliked) for event in (box.upload, box.delete, box.clear)]
         edits = [*(on_edit(field) for field in fields), *uploads]
         options: EventOptions = PRIVATE_EVENT | {"trigger_mode": "always_last"}
         restored = loaded.then(self._restore, None, list(self.form), **PRIVATE_EVENT)
         gr.on(edits, self._save, self.form, self.status, **options)
+        self.liked.clear(None, None, self.captions, js="() => ''")
         self.model.input(self._select_model, self.model, None, **options)
         hints = [self.model_error, self.reward, self.name, *self.settings.values()]
+        optional_fields = [self.prompts, *self._sampling_fields]
         for triggers, handler, outputs in (
             ([self.goal.input, self.model.input], self._show_template, hints),
-            (uploads, self._show_photos, [self.photos, self.trigger]),
+            ([self.goal.input, self.model.input, self.algorithm.input], self._show_fields, optional_fields),
+            (uploads, self._show_photos, [self.photos]),
+            ([*uploads, self.captions.change], self._offer_triggers, [self.trigger]),
             (edits, self._show_folded, [self.advanced, self.avoid]),
             (edits, self._update_estimate, [self.plan]),
         ):
@@ -153,14 +162,16 @@ class StartTab:
             self.principle = gr.Textbox(label="Principle", placeholder=example, elem_id="rd-principle", **LINE_BOX)
         with gr.Column(elem_id="rd-for-photos"):
             self.liked = gr.File(label="Photos, and any captions as .txt files", elem_id="rd-liked", **IMAGE_BOX)
+            self.captions = gr.Textbox(elem_id="rd-captions", max_length=500_000)  # hidden, and filled by app.js
             self.photos = create_html(id="rd-photos")
             self.trigger = gr.Dropdown(
                 [], label="Trigger word (optional)", info=TRIGGER_HINT, allow_custom_value=True, elem_id="rd-trigger"
             )
             with gr.Accordion(AVOID, open=False, elem_id="rd-avoid") as self.avoid:
+                create_html(pages.render_status(AVOID_HINT), id="rd-avoid-hint")
                 self.disliked = gr.File(label="Less like these", elem_id="rd-disliked", **IMAGE_BOX)
         hint = "One per line. Leave this empty for the preset's prompts."
-        self.prompts = gr.Textbox(label="Prompts (optional)", placeholder=hint, elem_id="rd-my-prompts", **PROMPT_BOX)
+        self.prompts = gr.Textbox(label=PROMPT_LABELS[False], placeholder=hint, elem_id="rd-my-prompts", **PROMPT_BOX)
         with gr.Accordion(ADVANCED, open=False, elem_id="rd-advanced") as self.advanced:
             self.algorithm = gr.Dropdown([RECOMMENDED, *ALGORITHMS.names()], label="Algorithm")
             with gr.Row():
@@ -170,6 +181,7 @@ class StartTab:
             self.weights = gr.Textbox(label="More rewards and weights", info="Such as: clip=2, jpeg=0.5", **LINE_BOX)
             hint = "If empty, some of your prompts are held out, provided that there are at least 40."
             self.held_out = gr.Textbox(label="Held-out prompts", placeholder=hint, **PROMPT_BOX)
+        self._sampling_fields = [self.held_out, *(self.settings[key] for key in SAMPLING_SETTINGS)]
 
     # -- the form -------------------------------------------------------------------------------------------------
 
@@ -208,49 +220,70 @@ class StartTab:
             updates[box] = gr.Textbox(placeholder="auto" if value is None else str(value))
         return updates
 
+    def _is_supervised(self, form: Form) -> bool:
+        """Return whether the run trains on the photos alone, so that its prompts only evaluate it."""
+        algorithm = form[self.algorithm]
+        if algorithm == RECOMMENDED:
+            with suppress(RaftdiffError):  # `_show_template` reports it
+                algorithm = self._find_template(form).algorithm.name
+        return form[self.goal] == "photos" and algorithm == "sft"
+
+    def _show_fields(self, form: Form) -> Updates:
+        """Hide the fields that the run would ignore."""
+        is_supervised = self._is_supervised(form)
+        updates: Updates = {field: gr.Textbox(visible=not is_supervised) for field in self._sampling_fields}
+        return updates | {self.prompts: gr.Textbox(label=PROMPT_LABELS[is_supervised])}
+
+    def _clear_hidden(self, form: Form) -> Form:
+        """Empty the fields that `_show_fields` hides, which may be left from an earlier run."""
+        return form | dict.fromkeys(self._sampling_fields, "") if self._is_supervised(form) else form
+
     def _show_folded(self, form: Form) -> list[gr.Accordion]:
         """Name in their titles what the folded sections hold, which may be left from an earlier run."""
+        form = self._clear_hidden(form)
         fields = [self.algorithm, *self.settings.values(), self.weights, self.held_out]
         changed = [field for field in fields if form[field].strip() not in ("", RECOMMENDED)]
         values = "; ".join(f"{field.label}: {shorten(form[field], 30, placeholder='…')}" for field in changed)
         avoid = f"{AVOID} ({len(form[self.disliked] or []) or 'optional'})"
         return [gr.Accordion(f"{ADVANCED} ({values})" if values else ADVANCED), gr.Accordion(avoid)]
 
-    def _show_photos(self, form: Form) -> Updates:
-        """Show the photos or what is wrong with them, and offer the tags that could be their trigger."""
+    def _make_folders(self, form: Form) -> dict[str, str | None]:
+        captions = read_captions(form[self.captions])
+        return self.uploads.make_folders(form[self.liked] or [], form[self.disliked] or [], captions)
+
+    def _show_photos(self, form: Form) -> str:
+        """Show the photos with their captions, or what is wrong with them."""
         try:
-            folder = self.uploads.make_folders(form[self.liked] or [], form[self.disliked] or [], keep=False).get(
-                "path"
-            )
-            if not folder:
-                return {self.photos: ""}
-            photos = pages.render("photos", photos=view_examples(Path(folder)))
+            folder = self._make_folders(form).get("path")
+            return pages.render("photos", photos=view_examples(Path(folder))) if folder else ""
         except RaftdiffError as error:
-            return {self.photos: pages.render_error(error)}
-        choices = []
-        try:
-            self._read_form(form | {self.trigger: ""})
-        except AmbiguousTriggerError as error:
-            choices = [*error.candidates, NO_TRIGGER]
-        except RaftdiffError:  # the estimate shows it
-            pass
-        return {self.photos: photos, self.trigger: gr.Dropdown(choices)}
+            return pages.render_error(error)
+
+    def _offer_triggers(self, form: Form) -> gr.Dropdown:
+        """Offer the tags that could be the trigger of the photos."""
+        candidates = []
+        with suppress(RaftdiffError):  # the photos or the estimate show it
+            template = self.templates.find("photos", form[self.model])
+            overrides = read_photos(template, self._make_folders(form), trigger="")
+            overrides |= read_algorithm(template, form[self.algorithm], RECOMMENDED)
+            candidates = self.templates.list_trigger_candidates(template, overrides)
+        return gr.Dropdown([*candidates, NO_TRIGGER] if candidates else [])
 
     def _read_name(self, form: Form) -> str:
-        name = form[self.name].strip() or self.workspace.queue.make_unique_name(self._find_template(form).name)
-        check_folder_name("name", name)
-        return name
+        return read_name(
+            form[self.name].strip() or self.workspace.queue.make_unique_name(self._find_template(form).name)
+        )
 
-    def _read_form(self, form: Form, *, keep_uploads: bool = False) -> RunConfig:
+    def _read_form(self, form: Form) -> RunConfig:
         """Build the configuration of a run on a reward or on photos."""
+        form = self._clear_hidden(form)
         template = self._find_template(form)
         overrides = {key: form[box].strip() for key, box in self.settings.items() if form[box].strip()}
         overrides |= read_prompts(form[self.prompts], form[self.held_out])
         reward = form[self.reward] or RECOMMENDED
         if form[self.goal] == "photos":
             reward = RECOMMENDED
-            folders = self.uploads.make_folders(form[self.liked] or [], form[self.disliked] or [], keep=keep_uploads)
-            overrides |= read_photos(template, folders, form[self.trigger].strip())
+            overrides |= read_photos(template, self._make_folders(form), form[self.trigger].strip())
         available = self.templates.list_rewards(template.model)
         overrides |= read_rewards(template, available, reward, form[self.principle], form[self.weights])
         overrides |= read_algorithm(template, form[self.algorithm], reward)
@@ -306,8 +339,7 @@ class StartTab:
                 prompts = [prompt.text for prompt in load_prompts(lines)] if lines else []
                 workspace.vote_on(BASE, prompts, self._read_name(form))
                 return {self.status: "", self.link: make_link("vote"), self.name: ""}
-            self._read_form(form)  # so that an invalid form copies no images
-            config = self._read_form(form, keep_uploads=True)
+            config = self.uploads.keep(self._read_form(form))
             workspace.queue.add(config)
         except RaftdiffError as error:
             return {self.status: pages.render_error(error)}

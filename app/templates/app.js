@@ -58,9 +58,37 @@
     button.click();
   }, true);
 
+  // Edited captions go into a hidden field of the form, so that a click on Start right after an edit has them.
+  document.addEventListener("change", (event) => {
+    if (!event.target.matches("#rd-photos textarea")) return;
+    const field = document.querySelector("#rd-captions :is(input, textarea)");
+    field.value = JSON.stringify({...JSON.parse(field.value || "{}"), [event.target.dataset.key]: event.target.value});
+    field.dispatchEvent(new Event("input", {bubbles: true}));
+  });
+
+  // A restarted app has another id. It knows neither this page's session nor its login, so the page is loaded again.
+  async function keepRefreshing() {
+    const appId = await fetch("gradio_api/app_id", {cache: "no-store", signal: AbortSignal.timeout(20000)})
+      .then((response) => response.json())
+      .then((body) => body.app_id, () => undefined);
+    const dialog = document.getElementById("rd-offline");
+    if (appId === undefined) {
+      if (!dialog.open) dialog.showModal();
+    } else if (dialog.open || appId !== window.gradio_config.app_id) {
+      return location.reload();
+    } else {
+      document.getElementById("rd-refresh").click();
+      document.querySelector("[data-tab=lora] #rd-tab-lora .rd-opener")?.click();
+    }
+    setTimeout(keepRefreshing, 2000);
+  }
+
+  document.body.insertAdjacentHTML("beforeend", `<dialog id="rd-offline" aria-labelledby="rd-offline-title">
+    <h2 id="rd-offline-title">The connection to the app is lost</h2>
+    <p>A run that has started continues. This page reloads when the app is back.</p></dialog>`);
   document.addEventListener("pointermove", pan);
   addEventListener("popstate", showTab);
-  setInterval(() => document.querySelector("[data-tab=lora] #rd-tab-lora .rd-opener")?.click(), 2000);
+  setTimeout(keepRefreshing, 2000);
   window.raftdiff = {finishAction};
   showTab();
 }

@@ -7,18 +7,19 @@ import os
 import shutil
 import time
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from threading import Lock
+from typing import NamedTuple
 
-from raftdiff.config.schema import ReferencesConfig
+from raftdiff.config.schema import ReferencesConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.data.image_folders import CAPTION_EXTENSIONS, iter_image_rows
 from raftdiff.data.images import decode_image
 from raftdiff.data.references import load_references
 from raftdiff.reporting.images import SampleView, embed_image
 from raftdiff.storage.file_errors import wrap_os_errors
-from raftdiff.storage.files import remove
+from raftdiff.storage.files import remove, write_file
 from raftdiff.storage.manifests import publish_folder
 
 EXAMPLES_DIR = ".examples"  # next to the run folders
@@ -39,13 +40,15 @@ class ExampleUploads:
         self._copies = runs_folder.absolute() / EXAMPLES_DIR
         self._lock = Lock()
 
-    def make_folders(self, liked: Sequence[str], disliked: Sequence[str], *, keep: bool) -> dict[str, str | None]:
-        """Collect uploaded files into folders, and check them.
+    def make_folders(
+        self, liked: Sequence[str], disliked: Sequence[str], captions: Mapping[str, str]
+    ) -> dict[str, str | None]:
+        """Collect uploaded files into temporary folders, and check them.
 
         Args:
             liked: the paths of the uploaded examples and their captions.
             disliked: those of the disliked images.
-            keep: whether the folders must outlast the app, as a run does.
+            captions: edited captions by `ExampleView.key`, with one alternative in each line.
 
         Returns:
             The values of `path` and `disliked` in the section `references`, or nothing if there are no files.
@@ -65,9 +68,20 @@ class ExampleUploads:
             if disliked:
                 folders["disliked"] = self._link(disliked)
             _check_folders(folders)
-            if keep:
-                folders = {key: self._copy(folder) for key, folder in folders.items()}
+            if captions:
+                folders["path"] = self._replace_captions(folders["path"], captions)
         return {"disliked": None} | {key: str(folder) for key, folder in folders.items()}
+
+    def keep(self, config: RunConfig) -> RunConfig:
+        """Copy the temporary folders of a run to where they outlast the app, and return the run with the copies."""
+        references = config.references
+        if references is None:
+            return config
+        folders = {"path": references.path, "disliked": references.disliked}
+        uploaded = {key: Path(path) for key, path in folders.items() if path and Path(path).parent == self._links}
+        with self._lock:
+            copies = {key: str(self._copy(folder)) for key, folder in uploaded.items()}
+        return config.model_copy(update={"references": references.model_copy(update=copies)})
 
     def remove_unused(self, config_files: Iterable[Path]) -> None:
         """Delete the copies that none of these configuration files names, except for recent ones.
@@ -98,6 +112,18 @@ class ExampleUploads:
                     _link_or_copy(Path(file), folder / name)
         return folder
 
+    def _replace_captions(self, original: Path, edits: Mapping[str, str]) -> Path:
+        """Return a folder with the images of another, and a caption file for each. The uploads stay as they are."""
+        captions = {image: edits.get(_get_key(image), caption) for image, caption in _read_captions(original).items()}
+        folder = self._links / hashlib.sha256(repr(captions).encode()).hexdigest()[:16]
+        with wrap_os_errors(folder):
+            for image, caption in captions.items():
+                if not (folder / image.name).exists():
+                    # With its extension, because a.jpg and a.png would share a.txt.
+                    write_file(folder / f"{image.name}.txt", caption.encode(), durable=False)
+                    _link_or_copy(image, folder / image.name)
+        return folder
+
     def _copy(self, links: Path) -> Path:
         folder = self._copies / links.name
         if not folder.exists():
@@ -108,14 +134,37 @@ class ExampleUploads:
         return folder
 
 
-def view_examples(folder: Path) -> list[tuple[SampleView, str]]:
+class ExampleView(NamedTuple):
+    """An uploaded image for the start page."""
+
+    key: str
+    """Identifies it while other images are added and removed."""
+    name: str
+    thumbnail: SampleView
+    caption: str
+
+
+def view_examples(folder: Path) -> list[ExampleView]:
     """Return a thumbnail of each image in a folder, with the caption that a run would read."""
     views = []
-    for row in iter_image_rows(folder, class_folders=False):
-        image = decode_image(row.where, Path(str(row.values["file_name"])))
+    for path, caption in _read_captions(folder).items():
+        image = decode_image(path.name, path)
         image.thumbnail((THUMBNAIL_SIDE, THUMBNAIL_SIDE))
-        views.append((embed_image(image), " / ".join(row.captions)))
+        views.append(ExampleView(_get_key(path), path.name, embed_image(image), caption))
     return views
+
+
+def _read_captions(folder: Path) -> dict[Path, str]:
+    """Return the caption of each image in a folder, with one alternative in each line."""
+    captions = {}
+    for row in iter_image_rows(folder, class_folders=False):
+        captions[Path(str(row.values["file_name"]))] = "\n".join(" ".join(text.split()) for text in row.captions)
+    return captions
+
+
+def _get_key(image: Path) -> str:
+    """Return the name of an image with its size, because another camera roll has the same names."""
+    return f"{image.name}:{image.stat().st_size}"
 
 
 def _check_captions_are_unambiguous(files: Sequence[str]) -> None:

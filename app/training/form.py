@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from pydantic import TypeAdapter, ValidationError
+
 from raftdiff.app.runs import get_by_name
-from raftdiff.config.schema import RewardConfig, RunConfig
+from raftdiff.config.schema import RewardConfig, RunConfig, check_folder_name
 from raftdiff.core.errors import ConfigError
 
 NO_TRIGGER = "(no trigger)"  # an empty field leaves the trigger open
@@ -22,6 +24,21 @@ JUDGE_QUESTION = 'This image was made for "{{prompt}}". Is this true of it: {pri
 def split_lines(text: str) -> list[str]:
     """Return the lines of a text box that are not blank."""
     return [line.strip() for line in text.splitlines() if line.strip()]
+
+
+def read_name(text: str) -> str:
+    """Return the name of a run's folder, with hyphens for spaces. Raises ConfigError if it is no such name."""
+    name = "-".join(text.split())
+    check_folder_name("name", name)
+    return name
+
+
+def read_captions(text: str) -> dict[str, str]:
+    """Parse the edited captions, which app.js keeps as JSON. Raises ConfigError if they are malformed."""
+    try:
+        return TypeAdapter(dict[str, str]).validate_json(text or "{}")
+    except ValidationError:
+        raise ConfigError("the edited captions cannot be read; reload the page") from None
 
 
 def read_prompts(prompts: str, held_out: str) -> dict[str, object]:

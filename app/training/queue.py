@@ -5,6 +5,7 @@
       demo/run.yaml          the run's configuration
       demo/waiting           exists while the run is queued; the oldest starts next. It may hold a new number of rounds
       demo/started           the same file, once the run has left the queue
+      demo/earlier_ends      the rounds with which it had ended when it was given more
       demo/progress.json     what its process is doing
       demo/stop              asks its process to stop
       demo/output.txt        the process's stdout and stderr
@@ -50,6 +51,7 @@ POLL_INTERVAL_S = 1.0  # between checks for a free device
 MAX_OUTPUT_LENGTH = 4_000  # characters of a process's output to show
 
 Status = Literal["waiting", "training", "stopping", "stopped", "failed", "finished"]
+ACTIVE_STATUSES: tuple[Status, ...] = ("waiting", "training", "stopping")
 
 
 def list_training_devices(app_device: str) -> list[str]:
@@ -164,6 +166,7 @@ class TrainingQueue:
         """
         if config.folder.exists() or config.name in self.list_active():
             raise ConfigError(f"a run named {config.name!r} already exists; choose another name")
+        (self.folder / config.name / "earlier_ends").unlink(missing_ok=True)  # of a deleted run with this name
         write_file(self.folder / config.name / "run.yaml", dump_config(config).encode())
         write_file(self.folder / config.name / "waiting", b"")
 
@@ -175,12 +178,24 @@ class TrainingQueue:
             ResumeError: it is from an earlier version.
         """
         check_folder_name("name", name)
-        if (status := self.get_status(name)) in ("waiting", "training", "stopping"):
+        if (status := self.get_status(name)) in ACTIVE_STATUSES:
             raise ConfigError(f"{name} is still {status}")
         if name not in self.list_runs() and not RunPaths(self.runs / name).has_run:
             raise ConfigError(f"there is no run {name!r} to resume")
         check_run_format(self.runs / name)
         write_file(self.folder / name / "waiting", str(rounds or "").encode())
+
+    def extend(self, name: str, rounds_done: int, num_rounds: int) -> None:
+        """Queue a finished run for `num_rounds` more, and remember where it had ended. See `resume` for errors."""
+        self.resume(name, rounds_done + num_rounds)
+        ends = sorted({*self.list_earlier_ends(name), rounds_done})
+        write_file(self.folder / name / "earlier_ends", " ".join(map(str, ends)).encode())
+
+    def list_earlier_ends(self, name: str) -> list[int]:
+        """List the rounds after which `extend` was called, in order."""
+        with suppress(OSError, ValueError):
+            return [int(round) for round in (self.folder / name / "earlier_ends").read_bytes().split()]
+        return []
 
     def stop(self, name: str) -> None:
         """Stop a run so that it can be resumed: a waiting one at once, a running one at its next safe point.

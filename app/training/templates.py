@@ -13,9 +13,9 @@ from raftdiff.app.runs import RunIndex
 from raftdiff.app.state import AppConfig
 from raftdiff.assembly.checks import check_reward_coverage, check_run
 from raftdiff.assembly.prompts import build_prompts
-from raftdiff.assembly.resolve import resolve
+from raftdiff.assembly.resolve import create_algorithm, resolve
 from raftdiff.assembly.rewards import get_requirement
-from raftdiff.assembly.triggers import resolve_triggers
+from raftdiff.assembly.triggers import list_trigger_candidates, resolve_triggers
 from raftdiff.config.loading import list_presets, load_config, load_preset, parse_config
 from raftdiff.config.open_settings import fill_open_settings
 from raftdiff.config.overrides import set_setting
@@ -133,6 +133,11 @@ class ConfigTemplates:
         config = _override(config, {"evaluation.held_out_rewards": judges})
         check_reward_coverage(resolve(config), algorithm, prompts, held_out, {}, allow_code=False)
         return config
+
+    def list_trigger_candidates(self, template: RunConfig, overrides: Mapping[str, object]) -> list[str]:
+        """Return the tags that could be the trigger of a run, if the user has to choose. See `derive_run`."""
+        config = resolve(_override(template, overrides))
+        return list_trigger_candidates(config, create_algorithm(config))
 
     def _list_templates(self, model: ModelConfig) -> list[RunConfig]:
         """List the templates of a model. A single file also has those of its family."""

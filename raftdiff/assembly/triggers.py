@@ -55,6 +55,15 @@ def resolve_triggers(config: RunConfig, algorithm: Algorithm) -> RunConfig:
     return config
 
 
+def list_trigger_candidates(config: RunConfig, algorithm: Algorithm) -> list[str]:
+    """Return the tags among which `resolve_triggers` would ask the user to choose. Empty if it would not ask."""
+    try:
+        resolve_triggers(config, algorithm)
+    except AmbiguousTriggerError as error:
+        return error.candidates
+    return []
+
+
 def _collect_triggers(config: RunConfig, algorithm: Algorithm) -> list[str]:
     initial_lora = config.adapter.init_from
     inherited = find_header_triggers(read_lora_header(initial_lora) if initial_lora else {})

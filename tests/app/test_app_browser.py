@@ -62,6 +62,7 @@ EXPECTED_MESSAGES = re.compile(
     "Method not implemented|AbortError|TypeError: (network error|Failed to fetch)|.*Connection errored out"
 )
 TABS = {"Compare": "#rd-board img", "Vote": "#rd-pair img", "My LoRAs": "#rd-run img", "New LoRA": "#rd-goal"}
+TIMES = "\N{MULTIPLICATION SIGN}"
 HOSTILE = '<img src=x onerror="window.hit=1"><script>window.hit=1</script>${window.hit=1}{{7*7}}'
 
 
@@ -242,12 +243,18 @@ def test_link_and_download_preserve_settings(app, visit):
 
 
 @pytest.mark.slow
-def test_slider_mixes_loras(app, visit):
+def test_sliders_set_the_strength_of_their_images_and_of_the_mix(app, visit):
     page = visit(app)
     generate(page)
+    expect(page.locator("#rd-weight-0 input[type=number]")).to_have_value("1")
+    captions = page.locator("#rd-board section").first.locator("figcaption")
+    first_image = page.locator("#rd-board img").nth(1)
+    at_full_strength = first_image.get_attribute("src")
     set_number(page, "#rd-weight-0", "0.5")
-    expect(page.locator("#rd-board section").first.locator("figcaption")).to_have_count(4)
-    assert read_columns(page)[-1] == "mix"
+    expect(captions).to_have_text(["base", f"first {TIMES} 0.5", "second"])
+    assert first_image.get_attribute("src") != at_full_strength
+    page.locator("#rd-use-mix input").check()
+    expect(captions).to_have_text(["base", f"first {TIMES} 0.5", "second", "mix"])
     before = page.locator("#rd-board section").first.locator("img").last.get_attribute("src")
     set_number(page, "#rd-weight-1", "1.5")
     mixed = page.locator("#rd-board section").first.locator("img").last
@@ -265,8 +272,8 @@ def test_slider_change_during_generation_is_deferred(app, visit):
         expect(page.locator("#rd-compare-status")).to_contain_text("Generating")
         for weight in ("0.5", "1.5"):
             set_number(page, "#rd-weight-0", weight)
-    expect(page).to_have_url(re.compile(r"&mix=1\.5%3A"))
-    assert read_columns(page)[-1] == "mix"
+    expect(page).to_have_url(re.compile(r"&strengths=1\.5%3A"))
+    assert read_columns(page)[1] == f"first {TIMES} 1.5"
 
 
 def test_generation_shows_steps_and_can_be_canceled(app, visit):
@@ -489,7 +496,7 @@ def test_reward_leads_to_a_file_in_three_clicks(runs, open_empty_app, no_estimat
     page.wait_for_selector("#rd-compare-status .done")
     assert read_columns(page) == ["base", "mine"]
     set_number(page, "#rd-weight-0", "0.5")
-    expect(page).to_have_url(re.compile("mix=0.5%3Amine"))
+    expect(page).to_have_url(re.compile("strengths=0.5%3Amine"))
 
 
 @pytest.mark.parametrize("strips_prefix", [True, pytest.param(False, marks=pytest.mark.slow)])
@@ -518,7 +525,7 @@ def test_journey_stays_under_the_prefix_of_a_proxy(runs, visit, no_estimate, mon
         ]:
             link = page.get_by_role("link", name=label, exact=True)
             assert download(link) == (name, (runs / "first" / file).read_bytes())
-        assert download(page.get_by_role("link", name="Round 1"))[0] == "first-round-1.safetensors"
+        assert download(page.get_by_role("link", name="Download round 1"))[0] == "first-round-1.safetensors"
 
         page.click("#rd-try")
         page.wait_for_selector("#rd-compare-status .done")
@@ -554,18 +561,32 @@ def test_photos_lead_to_a_file(runs, open_empty_app, no_estimate, tmp_path):
     page.locator("#rd-liked input[type=file]").set_input_files(sorted(photos.iterdir()))
     expect(page.locator("#rd-photos .error")).to_contain_text("broken.png")
     page.locator("#rd-liked tr", has_text="broken").get_by_role("button").click()
-    expect(page.locator("#rd-photos figcaption").first).to_have_text("photo, zwx dog, on a beach")
+    captions = page.locator("#rd-photos textarea")
+    expect(captions.first).to_have_value("photo, zwx dog, on a beach")
     choose(page, "#rd-trigger", "zwx dog")
+    expand_section(page, "#rd-advanced")
+    expect(page.get_by_role("textbox", name="Rounds")).to_be_visible()
+    expect(page.get_by_role("textbox", name="Samples per prompt")).to_be_hidden()
+    page.get_by_role("textbox", name="Name of the LoRA").fill("My dog")
+    captions.first.fill("photo, zwx dog, in the surf")
     page.click("#rd-begin")
-    check_download(page, tmp_path, "dog")
+    check_download(page, tmp_path, "My-dog")
+    examples = Path(RunIndex(tmp_path).open("My-dog").config.references.path)
+    assert (examples / "IMG_0.JPG.txt").read_text() == "photo, zwx dog, in the surf"
+    expect(page.locator("#rd-run .prompts p").last).to_contain_text("Without the trigger: a ")
+    expect(page.locator("#rd-run")).to_contain_text("Without the trigger, images change")
     expect(page.locator("#rd-lora")).to_contain_text('trigger "zwx dog"')
     expect(page.locator("#rd-lora .warning").first).to_contain_text("only 5 example images")
 
     open_tab(page, "Compare")
-    expect(page.get_by_role("checkbox", name="dog")).to_be_checked()
+    expect(page.get_by_role("checkbox", name="My-dog")).to_be_checked()
+    generate(page, "zwx dog, a red circle", "0")
+    page.locator("#rd-use-trigger input").uncheck()
+    expect(page.locator("#rd-board h4")).to_have_text("a red circle seed 0")
     open_tab(page, "New LoRA")
     page.reload()
     expect(page.locator("#rd-photos img")).to_have_count(5)
+    expect(captions.first).to_have_value("photo, zwx dog, in the surf")
     expect(page.locator("#rd-trigger input")).to_have_value("zwx dog")
 
 
@@ -636,15 +657,19 @@ def test_estimate_follows_form(runs, open_empty_app, tmp_path):
 
 
 @pytest.mark.slow
-def test_run_is_monitored_stopped_and_resumed(runs, open_empty_app, no_estimate, tmp_path):
+def test_run_is_monitored_stopped_tried_and_resumed(runs, open_empty_app, no_estimate, tmp_path):
     page = open_empty_app(run_config(tmp_path, "long", runs.parent / "model", rounds=1000, evaluation={"every": 1000}))
     page.get_by_role("radio", name="A reward").click()
     page.click("#rd-begin")
     expect(page.locator("#rd-lora")).to_contain_text(re.compile(r"round [2-9]\d*/1000"))
     page.reload()
     expect(page.locator("#rd-lora")).to_contain_text(re.compile("(s|min|h) left"))
-    expect(page.locator("#rd-run .newest img").first).to_be_visible()
+    expect(page.locator("#rd-run .previews section").nth(1).locator("img")).to_have_count(4)
     page.get_by_role("button", name="Stop").click()
+    page.click("#rd-try")
+    page.wait_for_selector("#rd-compare-status .done")
+    assert re.fullmatch(r"long-round-\d+", read_columns(page)[1])
+    open_tab(page, "My LoRAs")
     page.get_by_role("button", name="Resume").click()
     page.click("#rd-log-section button")
     expect(page.locator("#rd-log")).to_contain_text("resumed after round")
@@ -658,7 +683,15 @@ def test_keep_improving_leads_to_a_file_with_more_rounds(runs, open_empty_app, t
     expect(page.locator("#rd-state")).to_have_text("training")
     expect(page.locator("#rd-download")).to_be_visible()
     check_download(page, tmp_path, "first")
-    expect(page.locator("#rd-files")).to_contain_text("Round 4")
+    expect(page.locator("#rd-change")).to_contain_text("Rounds 3 to 4")
+    page.get_by_role("link", name="Try round 3").click()
+    page.wait_for_selector("#rd-compare-status .done")
+    assert read_columns(page) == ["base", "first-round-3"]
+    expand_section(page, "#rd-grid")
+    choose(page, "#rd-x", "round")
+    expect(page.locator("#rd-xs textarea, #rd-xs input")).to_have_value("1, 2, 3, 4")
+    page.click("#rd-grid-draw")
+    expect(page.locator("#rd-board th[scope=col]")).to_have_text([f"round {round}" for round in (1, 2, 3, 4)])
 
 
 # ------------------------------------------------------------------------------------------------ Grid and Gallery
@@ -670,6 +703,7 @@ def test_grid_survives_a_reload_and_fills_gallery(app, visit):
     page.fill("#rd-prompts textarea", "a yellow star")
     expand_section(page, "#rd-grid")
     choose(page, "#rd-x", "steps")
+    expect(page.locator("#rd-xs textarea, #rd-xs input")).to_have_value("5, 10, 20")
     page.fill("#rd-xs textarea, #rd-xs input", "1, 3")
     page.fill("#rd-ys textarea, #rd-ys input", "7-8")
     page.click("#rd-grid-draw")
@@ -751,6 +785,43 @@ def test_empty_pages_show_instructions(runs, visit, tmp_path):
 
 
 # ------------------------------------------------------------------------------------------------ durability
+
+
+@pytest.mark.slow
+def test_page_reports_a_lost_connection_and_recovers(runs, browser):
+    port = find_free_port()
+    with ExitStack() as stack:
+
+        def start_app() -> Any:
+            process = serve_process(runs, runs.parent / "model", port, RAFTDIFF_APP_LOGIN="someone:long-enough")
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            return process
+
+        def log_in() -> None:
+            page.fill("input[type=password]", "long-enough")
+            page.fill("input[type=text]", "someone")
+            page.get_by_role("button", name="Login").click()
+
+        process = start_app()
+        page = stack.enter_context(browser.new_context()).new_page()
+        page.set_default_timeout(1000 * HANG_TIMEOUT_S)
+        page.goto(f"http://127.0.0.1:{port}/?tab=lora&run=first")
+        log_in()
+        expect(page.locator("#rd-state")).to_have_text("finished")
+
+        page.context.set_offline(True)
+        expect(page.get_by_role("dialog")).to_contain_text("The connection to the app is lost")
+        page.context.set_offline(False)
+        expect(page.get_by_role("dialog")).to_be_hidden()
+        expect(page.locator("#rd-state")).to_have_text("finished")
+
+        process.kill()
+        expect(page.get_by_role("dialog")).to_be_visible()
+        expect(page.get_by_test_id("toast-body").filter(visible=True)).to_have_count(0)
+        start_app()
+        log_in()
+        expect(page.locator("#rd-lora h2")).to_have_text("first finished")
 
 
 @pytest.mark.slow

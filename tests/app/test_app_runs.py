@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import html
 import os
 import re
 import shutil
@@ -15,6 +16,7 @@ from statistics import fmean
 from typing import Any
 
 import gradio as gr
+import numpy as np
 import pytest
 import torch
 
@@ -34,6 +36,7 @@ from raftdiff.config.schema import ModelConfig, ReferencesConfig, RewardConfig
 from raftdiff.core.errors import ConfigError, ResumeError, ScoringError, WeightsError
 from raftdiff.core.types import Prompt
 from raftdiff.data.references import describe_references, load_references
+from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.charts import build_round_curves
 from raftdiff.reporting.display import PROGRESS_FILE_ENV, REFRESH_INTERVAL_S, create_display
 from raftdiff.storage.blind_votes import read_blind_test
@@ -47,6 +50,7 @@ from support.disk import limit_file_size
 from support.references import RED, write_examples
 from support.rounding import assert_different, assert_same
 from support.tiny_app import make_run, run_config, save_model, write_lora
+from support.tiny_runs import RecordingDisplay, make_three_weights_run, make_tiny_config
 
 pytestmark = pytest.mark.integration
 
@@ -164,6 +168,46 @@ def test_run_of_an_earlier_version_is_shown_with_advice(tab, action):
     with pytest.raises(ResumeError, match="init_from"):
         click(tab, action, "first")
     assert tab.queue.get_status("first") == "finished"
+
+
+def test_unknown_action_is_rejected(tab):
+    with pytest.raises(ConfigError, match="no action"):
+        click(tab, "delete", "first")
+    assert tab.queue.list_active() == []
+
+
+@pytest.mark.parametrize("wins", [True, False])
+def test_keep_improving_says_what_it_changed(tab, wins):
+    """The reward goes by the round that is scored: round 1 beats the base model, and round 2 wins or loses."""
+    sign = 1 if wins else -1
+    display = RecordingDisplay()
+
+    def reward(images, prompts) -> list[float]:
+        round = display._where[0]
+        return [min(round, 1) + sign * (round > 1) + np.asarray(image).mean() / 255 for image in images]
+
+    def train(rounds: int) -> None:
+        evaluation = {"early_stopping": False, "verify_rewards": False}
+        prompts = {"source": [f"shape {index}" for index in range(16)]}  # enough for a final evaluation
+        config = make_tiny_config(tab.queue.runs, name="next", rounds=rounds, prompts=prompts, evaluation=evaluation)
+        run_rounds(make_three_weights_run(config, reward=reward, display=display), resume=rounds > 1)
+
+    def read_findings() -> str:
+        return re.search(r"<p>(Round \d is .*?)</p>", show(tab, "next"))[1]
+
+    train(1)
+    before = read_findings()
+    click(tab, "improve", "next")
+    (tab.queue.folder / "next" / "waiting").unlink()
+    train(2)
+    change = re.search(r'id="rd-change">(.*?)<', show(tab, "next"))[1]
+    if wins:
+        assert change.startswith("Round 2 changed the file: it is now round 2 instead of round 1.")
+        assert read_findings().startswith("Round 2")
+    else:
+        assert change == "Round 2 did not beat round 1, so the file is unchanged."
+        assert read_findings() == before
+        assert tab.workspace.runs.open("next").result.verdict.message != html.unescape(before)  # on fresh seeds
 
 
 def test_keep_improving_works_after_a_stop_in_its_first_round(tab):
@@ -296,7 +340,7 @@ def test_run_in_progress_is_recognized_and_updated(copied_runs, tab):
     shutil.rmtree(folder / "lora")
     assert ">stopped<" in show(tab, "first")
     with RunLock(folder):
-        for text in (">training<", "1 of 2 rounds done", "Newest images"):
+        for text in (">training<", "1 of 2 rounds done", "Images by round", 'data-round="1"'):
             assert text in show(tab, "first")
         signature = tab._refresh("?tab=lora", None)[tab.signature]
         assert tab.details not in tab._refresh("?tab=lora", signature)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 import time
 import weakref
@@ -121,6 +122,34 @@ def test_folded_sections_name_what_they_hold(tab):
     assert avoid.endswith("(1)")
 
 
+def test_spaces_in_a_name_become_hyphens(tab):
+    assert tab._read_form(fill(tab, name=" Mushroom  v1")).name == "Mushroom-v1"
+
+
+@pytest.mark.parametrize(("algorithm", "is_used"), [("recommended", False), ("sft", False), ("raft", True)])
+def test_settings_that_photos_ignore_are_hidden_and_not_read(tab, tmp_path, algorithm, is_used):
+    left_over = {"prompts.per_round": "7", "held_out": "a dog"}
+    form = fill(tab, goal="photos", liked=write_photos(tmp_path), algorithm=algorithm, prompts="a cat", **left_over)
+    assert tab._show_fields(form)[tab.settings["prompts.per_round"]].visible == is_used
+    assert ("Prompts per round" in tab._show_folded(form)[0].label) == is_used
+    config = tab._read_form(form)
+    assert (config.prompts.per_round == 7) == is_used
+    assert config.evaluation.prompts == (["a dog"] if is_used else None)
+
+
+@pytest.mark.integration
+def test_edited_captions_reach_the_data_and_leave_the_uploads(tab, tmp_path):
+    files = write_photos(tmp_path, caption="as uploaded")
+    form = fill(tab, goal="photos", liked=files, trigger="sks")
+    keys = re.findall(r'data-key="([^"]*)"', tab._show_photos(form))
+    form[tab.captions] = json.dumps({keys[0]: "</textarea> edited", keys[1]: "", "another.png:1": "unused"})
+    assert re.findall(r">([^>]*)</textarea>", tab._show_photos(form)) == ["&lt;/textarea&gt; edited", "", "as uploaded"]
+    config = tab.uploads.keep(tab._read_form(form))
+    config = config.model_copy(update={"references": config.references.model_copy(update={"eval_fraction": 0})})
+    assert sorted(read_training_captions(config)) == ["sks", "sks, </textarea> edited", "sks, as uploaded"]
+    assert {path.read_text() for path in tmp_path.glob("*.txt")} == {"as uploaded"}
+
+
 def test_toy_model_learns_from_photos_without_a_download(tab, tmp_path):
     config = resolve(tab._read_form(fill(tab, goal="photos", liked=write_photos(tmp_path / "photos"))))
     assert {reward.options["model"] for reward in (*config.rewards, *config.evaluation.held_out_rewards)} == {"shapes"}
@@ -167,6 +196,7 @@ def test_checkpoint_takes_the_preset_of_its_family(tab, tmp_path):
         ({"weights": "math:sqrt"}, "there is no reward"),
         ({"algorithm": "math:sqrt"}, "--allow-code"),
         ({"name": "../elsewhere"}, "not a folder name"),
+        ({"goal": "photos", "captions": "[1]"}, "captions"),
         ({"rounds": "many"}, "rounds"),
         ({"reward": JUDGE}, "principle"),
         ({"goal": "photos"}, "photos"),
@@ -212,7 +242,7 @@ def test_dropped_images_outlast_the_uploads(tmp_path):
     form = fill(tab, goal="photos", liked=files, disliked=write_photos(tmp_path / "c", (90, 90, 90)))
     tab._read_form(form)
     assert not (tmp_path / "runs").exists()  # an estimate copies nothing
-    config = tab._read_form(form, keep_uploads=True)
+    config = tab.uploads.keep(tab._read_form(form))
     for file in files:
         os.unlink(file)
     references = load_references(config.references)
@@ -223,7 +253,7 @@ def test_dropped_images_outlast_the_uploads(tmp_path):
 def test_app_deletes_dropped_images_once_no_run_needs_them(tmp_path):
     tab = open_form(tmp_path)
     queue = tab.workspace.queue
-    config = tab._read_form(fill(tab, goal="photos", liked=write_photos(tmp_path / "a")), keep_uploads=True)
+    config = tab.uploads.keep(tab._read_form(fill(tab, goal="photos", liked=write_photos(tmp_path / "a"))))
     examples = Path(config.references.path)
 
     def is_kept_by_next_app() -> bool:
@@ -263,7 +293,7 @@ def test_dropped_captions_and_trigger_reach_the_data(tab, tmp_path):
 @pytest.mark.integration
 def test_shared_tags_are_offered_as_triggers(tab, tmp_path):
     form = fill(tab, goal="photos", liked=write_photos(tmp_path, caption="1girl, mirelle, place {}"))
-    assert [value for _, value in tab._show_photos(form)[tab.trigger].choices] == ["1girl", "mirelle", NO_TRIGGER]
+    assert [value for _, value in tab._offer_triggers(form).choices] == ["1girl", "mirelle", NO_TRIGGER]
     with pytest.raises(ConfigError, match="choose the trigger"):
         tab._read_form(form)
     for choice, triggers in (("mirelle", ["mirelle"]), (NO_TRIGGER, [])):

@@ -94,7 +94,8 @@ def test_corrupt_run_is_shown_or_rejected(run, data):
         folder = shutil.copytree(run.folder, output / "run")
         corrupt_one_file(data, folder)
         with allow_clear_error():
-            render_details(RunIndex(output).open("run"), is_training=False)
+            run = RunIndex(output).open("run")
+            render_details(run, run.result, is_training=False)
         check_command("report", folder)
         check_command("export", folder, "--round=1")
 

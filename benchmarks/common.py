@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
+import yaml
 
 from raftdiff.assembly.build import build
 from raftdiff.assembly.devices import build_accelerator, resolve_device, resolve_dtypes
@@ -100,6 +101,17 @@ def build_parser(description: str, **options: Any) -> argparse.ArgumentParser:
 
 class HelpFormatter(argparse.ArgumentDefaultsHelpFormatter, argparse.RawDescriptionHelpFormatter):
     """Keeps the lines of the description, and names defaults."""
+
+
+def apply_assignments(settings: dict[str, Any], assignments: Sequence[str]) -> dict[str, Any]:
+    """Return settings with changes of the form `training.epochs=2`."""
+    for assignment in assignments:
+        key, _, text = assignment.partition("=")
+        change = yaml.safe_load(text)
+        for section in reversed(key.split(".")):
+            change = {section: change}
+        settings = merge_settings(settings, change)
+    return settings
 
 
 def configure_preset(preset: str, output: str, name: str, changes: Mapping[str, Any]) -> RunConfig:

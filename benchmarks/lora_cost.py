@@ -22,7 +22,7 @@ from . import timed_passes, timed_run
 from .common import parse_args, print_table
 from .time_to_gain import REPOSITORY, install_old_version, read_settings
 
-NUM_ROUNDS = 2  # the first has no agreement
+NUM_ROUNDS = 2  # the first has extra passes
 EVALUATION = {"seeds_per_prompt": 4, "held_out_rewards": [], "max_final_seeds": 0}  # evaluations are not timed
 
 

@@ -51,7 +51,7 @@ from raftdiff.workflows.report import rewrite_report
 from tools.shapes.flow import FLOW_DIR
 
 from . import datasets, options, subject, tastes, timed_run
-from .common import TOY_CLIP, TOY_REWARDS, build_parser, print_table, run_or_resume
+from .common import TOY_CLIP, TOY_REWARDS, apply_assignments, build_parser, print_table, run_or_resume
 from .few_steps import STUDENT_STEPS, find_student
 from .models import MODELS, describe_model
 from .time_to_gain import OLD_COMMITS, install_old_version
@@ -203,7 +203,8 @@ def describe_cell(model: str, task: str, output: Path, images: int = 0, round_im
 
 def describe_short_case(model: str, output: Path) -> dict[str, Any]:
     """Return a run of about half a minute on one core, in which RAFT raises the true rating of a toy model."""
-    settings = describe_cell(model, "easy", output, images=192, round_images=SMALL_ROUND_IMAGES)
+    images = 96 if model == "transformer" else 192  # with more, the transformer trades the oracle for the rating
+    settings = describe_cell(model, "easy", output, images=images, round_images=SMALL_ROUND_IMAGES)
     changes = {
         "rewards": ["shapes-rating"],  # CLIP varies too much to show a gain so soon
         "sampling": {"num_inference_steps": 10, "rollout_steps": 6},
@@ -364,12 +365,7 @@ def measure(case: str, algorithm: str, seed: int, version: str, args: Namespace)
     if is_old:
         settings["evaluation"].pop("num_interim_prompts", None)  # they always take all prompts
     settings = merge_settings(settings, {} if is_old else WITHOUT_OTHER_PROMPTS)
-    for assignment in args.set:
-        key, _, text = assignment.partition("=")
-        change = yaml.safe_load(text)
-        for section in reversed(key.split(".")):
-            change = {section: change}
-        settings = merge_settings(settings, change)
+    settings = apply_assignments(settings, args.set)
     if version in OLD_COMMITS:
         result = train_old_version(version, settings, output)
     else:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import sys
 import time
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -26,26 +27,34 @@ CPU_SECONDS_FILE = "cpu-seconds.json"
 
 
 class TimingDisplay(TerminalDisplay):
-    """A display that adds up the CPU time from the first round on, apart from evaluations, and saves it in the run."""
+    """A display that adds up the CPU time of each round, apart from evaluations, and saves it in the run."""
 
     def __init__(self, console: Console, config: RunConfig):
         super().__init__(console, config)
         self._path = config.folder / CPU_SECONDS_FILE
-        self._seconds = read_cpu_seconds(config.folder)
+        self._seconds = Counter(read_round_seconds(config.folder))
+        self._round = 0
         self._start: float | None = None
 
     def stage(self, round: int, name: str, total: int) -> None:
         super().stage(round, name, total)
         if self._start is not None:
-            self._seconds += time.process_time() - self._start
+            self._seconds[self._round] += time.process_time() - self._start
             self._path.write_text(json.dumps(self._seconds), encoding="utf-8")
+        self._round = round
         self._start = time.process_time() if round and name not in ("evaluate", "score held-out") else None
+
+
+def read_round_seconds(folder: Path) -> dict[int, float]:
+    """Return the CPU time of each round of a run."""
+    path = folder / CPU_SECONDS_FILE
+    seconds = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
+    return {int(round): value for round, value in seconds.items()}
 
 
 def read_cpu_seconds(folder: Path) -> float:
     """Return the CPU time that the rounds of a run have taken."""
-    path = folder / CPU_SECONDS_FILE
-    return float(json.loads(path.read_text(encoding="utf-8"))) if path.exists() else 0.0
+    return sum(read_round_seconds(folder).values())
 
 
 def load_without_t5(config: RunConfig) -> Any:

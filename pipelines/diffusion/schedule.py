@@ -62,6 +62,12 @@ def is_marked_distilled(pipeline: DiffusionPipeline, schedule: NoiseSchedule) ->
     return bool(starts_at_last_timestep and schedule.forward.alphas_cumprod[-1] > 1e-3)
 
 
+def _compute_noise_level(alpha_bar: torch.Tensor) -> torch.Tensor:
+    """Return sigma / (alpha + sigma)."""
+    sigma = (1 - alpha_bar).sqrt()
+    return sigma / (alpha_bar.sqrt() + sigma)
+
+
 class NoiseSchedule:
     """The forward process of a diffusion or flow-matching model, and the Gaussian steps that reverse it.
 
@@ -137,9 +143,7 @@ class NoiseSchedule:
         elif distribution == "mode":  # mirrored, so that it increases with the quantile; the density is symmetric
             time_B = quantile_B + MODE_SCALE * ((math.pi / 2 * quantile_B).cos().square() - 1 + quantile_B)
         if not self.is_flow_matching and distribution in NOISE_LEVEL_DISTRIBUTIONS:
-            alpha_bar_T = self.forward.alphas_cumprod.to(time_B)
-            sigma_T = (1 - alpha_bar_T).sqrt()
-            noise_level_T = sigma_T / (alpha_bar_T.sqrt() + sigma_T)
+            noise_level_T = _compute_noise_level(self.forward.alphas_cumprod.to(time_B))
             return torch.searchsorted(noise_level_T, time_B * noise_level_T[-1]).clamp(max=self.steps - 1)
         if not self.is_flow_matching:
             return (time_B * self.steps).long().clamp(max=self.steps - 1)
@@ -147,6 +151,15 @@ class NoiseSchedule:
             shift = shift or self.shift
             time_B = shift * time_B / (1 + (shift - 1) * time_B)
         return time_B.clamp(1e-3, 1.0) * self.steps
+
+    @property
+    def max_stable_quantile(self) -> float:
+        """The quantile of `balanced` at which alpha^2 falls to `MIN_VARIANCE`, if the model predicts noise, or 1."""
+        if self.is_flow_matching or self.prediction != "epsilon":
+            return 1.0
+        alpha_bar = torch.tensor([MIN_VARIANCE, float(self.forward.alphas_cumprod[-1])])
+        stable_level, top_level = _compute_noise_level(alpha_bar).tolist()
+        return float(np.interp(stable_level / top_level, BAND_EDGES, np.linspace(0, 1, len(BAND_EDGES))))
 
     def sampler_timesteps(self, quantile_B: torch.Tensor, timesteps: torch.Tensor) -> torch.Tensor:
         """Map quantiles to the timesteps of sampling, in ascending order and with equal probability.

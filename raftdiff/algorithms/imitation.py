@@ -57,9 +57,10 @@ class Imitation(Algorithm):
     baseline: bool = field()  # without the default that it would inherit
     """Images only. Also train away from worse samples of the same prompt, so that selecting at random has no expected
     gradient. Runs on images turn it on unless they have a teacher or no sample to spare. `false` is the paper's."""
-    reference_weight: UnitInterval = 0.2
+    reference_weight: UnitInterval = 0.0
     """With `baseline`, how strongly each round is drawn back towards the base model, from 0 to 1. What the rewards do
-    not keep asking for then fades, instead of adding up. Costs a forward pass of each loser."""
+    not keep asking for then fades, instead of adding up. Costs a forward pass of each loser. Runs with another
+    optimizer than `kfac` take 0.2."""
     keep_ties: bool
     """Also train on samples that are tied for the lowest reward, such as those of a prompt whose samples all score the
     same. Runs with a teacher turn it on. `true` is the paper's."""

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from accelerate import Accelerator
 
+from raftdiff.config.open_settings import fill_open_settings
 from raftdiff.config.recipes import DISTILLED_TARGET_DRIFT, fill_rounds
 from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
@@ -118,6 +119,8 @@ def build(
     accelerator = build_accelerator(config)
     check_shared_folder(accelerator, config.folder.parent)
     sharded = should_shard(accelerator)
+    if sharded:  # K-FAC needs whole layers
+        config = fill_open_settings(config, {"training.optimizer": "adamw"})
     resolved = resolve(config, allow_code=allow_code)
     check_run(resolved, pipeline=pipeline, reward_objects=reward_objects, sharded=sharded, allow_code=allow_code)
     config, prompts, held_out = resolve_with_prompts(config, pipeline, trains=trains, allow_code=allow_code)

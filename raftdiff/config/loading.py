@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 PRESETS_DIR = resources.files("raftdiff") / "presets"
 MAX_REPORTED_ERRORS = 20  # in one message
-RUN_FORMAT = 3
+RUN_FORMAT = 4
 """The `format` in the config.yaml and given.yaml of a run. Runs of earlier formats open, but do not resume.
 
 Raise it if the recipe, the evaluation or the files of a run change their meaning, or if a setting is removed whose

@@ -13,13 +13,14 @@ import math
 from typing import Any, cast
 
 from .open_settings import fill_open_settings
-from .schema import RunConfig
+from .schema import RunConfig, list_kfac_obstacles
 
 Recipe = dict[str, Any]
 """Settings by dotted key. Each is a value, or a function that computes it from the `RunConfig`."""
 
 TARGET_DRIFTS = {"image": 0.1, "text": 0.03}
 DISTILLED_TARGET_DRIFT = 0.02  # the drift is relative to the denoising error, which is large for a distilled model
+KFAC_TARGET_DRIFT = 0.06
 EARLY_STEP_FRACTION = 0.4  # later steps have the largest policy gradients, but their noise hardly changes the image
 MAX_ROLLOUT_STEPS = 10  # as in the published recipes for SD 3.5 (arXiv 2505.05470)
 
@@ -119,6 +120,7 @@ def _count_samples_of_small_round(config: RunConfig, num_prompts: float) -> int:
 DEFAULTS: Recipe = {
     "adapter.targets": "linear",
     "adapter.rank": 16,
+    "training.optimizer": "adamw",
     "training.epochs": 1,
     "training.schedule": "constant",
     "training.ema_decay": 0.0,
@@ -131,7 +133,7 @@ DEFAULTS: Recipe = {
 
 CONTRASTIVE: Recipe = {
     "adapter.targets": "all",  # a UNet learns layout with its convolutions
-    "training.schedule": "agreement",
+    "training.schedule": "inverse-sqrt",
     "training.ema_decay": 0.8,
     "training.target_drift": _choose_target_drift,
     "training.caption_dropout": 0.0,  # guidance subtracts the unconditional prediction, so it must not learn winners
@@ -139,11 +141,29 @@ CONTRASTIVE: Recipe = {
     "training.timesteps": lambda config: "sampler" if config.sampling.is_distilled else "balanced",
     "sampling.rollout_steps": _limit_rollout_steps,  # the blur of few steps is in good and bad images, and cancels
 }
+_PULL_TO_BASE: Recipe = {"algorithm.options.reference_weight": 0.2}  # K-FAC does without this pass of the base model
+NATURAL_GRADIENT: Recipe = {
+    "training.optimizer": "kfac",
+    "training.schedule": "agreement",
+    "training.ema_decay": 0.0,
+    "training.target_drift": lambda config: min(KFAC_TARGET_DRIFT, _choose_target_drift(config)),
+    "training.epochs": 1,
+}
+
+
+def prefer_natural_gradient(recipe: Recipe, config: RunConfig) -> Recipe:
+    """Add `NATURAL_GRADIENT` to a contrastive recipe, unless the run's settings need another optimizer."""
+    training = config.training
+    is_open = training.optimizer is None and training.learning_rate == "auto" and not list_kfac_obstacles(config)
+    if not is_open and training.optimizer != "kfac":
+        return recipe
+    return {key: value for key, value in recipe.items() if key not in _PULL_TO_BASE} | NATURAL_GRADIENT
+
 
 # -- raft, rest. Images have a baseline, unless the run has a teacher or no sample to spare. Texts have none ----------
 
 _TIES: Recipe = {"algorithm.options.keep_ties": lambda config: bool(config.algorithm.teacher)}
-_BASELINE: Recipe = CONTRASTIVE | _TIES | {"algorithm.options.baseline": True}
+_BASELINE: Recipe = CONTRASTIVE | _TIES | _PULL_TO_BASE | {"algorithm.options.baseline": True}
 _NO_BASELINE: Recipe = _TIES | {"algorithm.options.baseline": False}
 
 RAFT_WITH_BASELINE = _BASELINE | {"algorithm.options.keep": _keep_half, "training.epochs": 2}

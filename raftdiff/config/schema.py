@@ -439,21 +439,25 @@ class TrainingConfig(BaseConfig):
 
     learning_rate: LearningRate = "auto"
     """Learning rate before `schedule`. With `auto`, the run finds the rate at which a round reaches `target_drift`
-    (docs/recipe.md#the-step-size). Prodigy multiplies it with the step size that it estimates, so `auto` is 1 there."""
+    (docs/recipe.md#the-step-size). Prodigy multiplies it with the step size that it estimates, so `auto` is 1 there.
+    For `kfac`, it is the length of a step in the Fisher norm."""
     target_drift: PositiveFloat | None = None
     """With `learning_rate: auto`, how far a round moves the model before `schedule` scales the rate. For images, this
     is the squared change of the prediction over the base model's squared error. For texts, it is the KL divergence per
     token, in nats. [Some runs](recipe.md#the-step-size) on images have a lower default."""
     text_encoder_learning_rate: Annotated[PositiveFloat | None, IMAGE_ONLY] = None
     """Learning rate for text encoders, with `adapter.text_encoders`; `learning_rate` if absent."""
-    optimizer: Literal["adamw", "adamw8bit", "adafactor", "prodigy"] = "adamw"
-    """`adamw`; `adamw8bit`, with 8-bit moments (bitsandbytes); `adafactor`, which has no first moment and almost no
-    second one; or `prodigy`, which estimates its step size (prodigyopt)."""
+    optimizer: Literal["kfac", "adamw", "adamw8bit", "adafactor", "prodigy"] | None = None
+    """`kfac`, one natural-gradient step in each round, for a LoRA that learns from good and bad images
+    (docs/recipe.md#the-step); `adamw`; `adamw8bit`, with 8-bit moments (bitsandbytes); `adafactor`, which has no first
+    moment and almost no second one; or `prodigy`, which estimates its step size (prodigyopt). If absent, `kfac`
+    [where it applies](recipe.md#adamw), and otherwise `adamw`."""
     epochs: PositiveInt | None = None
     """Passes over the round's training set. Without `steps`, the algorithm chooses (docs/recipe.md). With both, a
     round ends at whichever comes first."""
     steps: PositiveInt | None = None
-    """Optimizer steps in each round. If absent, `sft` on example images spreads 500 over its first `rounds`."""
+    """Optimizer steps in each round, or with `kfac` the batches of its one step. If absent, `sft` on example images
+    spreads 500 over its first `rounds`."""
     batch_size: PositiveInt | None = None
     """Samples in each optimizer step, over all processes. If absent, 8, unless the algorithm chooses. A run then
     takes fewer if a round would otherwise have less than 16 steps, or 4 on pairs of images."""
@@ -462,9 +466,9 @@ class TrainingConfig(BaseConfig):
     expects to fit on the GPU; elsewhere it is the whole batch. It is halved if memory runs out."""
     schedule: Literal["constant", "linear", "cosine", "inverse-sqrt", "agreement"] | None = None
     """Learning rate schedule over the whole run, after the warm-up. `inverse-sqrt` divides the rate by the root of the
-    round number, so it does not depend on the length of the run. `agreement`, for images, raises the rate up to twofold
-    while new pairs still ask for the last change, and otherwise lowers it (docs/recipe.md#the-step-size). If absent,
-    the algorithm chooses."""
+    round number, so it does not depend on the length of the run. `agreement`, for `kfac`, raises the rate up to twofold
+    while new pairs ask for more of the change so far, and otherwise lowers it (docs/recipe.md#the-step-size). If
+    absent, the algorithm chooses."""
     warmup_steps: Annotated[int, Field(ge=0)] = 0
     """Optimizer steps of linear warm-up at the start of the run."""
     weight_decay: NonNegativeFloat = 1e-2
@@ -486,7 +490,7 @@ class TrainingConfig(BaseConfig):
     flow-matching models."""
     timesteps: Annotated[TimestepDistribution, IMAGE_ONLY] = "auto"
     """Distribution of training timesteps. `high-noise` draws noise levels, sigma / (alpha + sigma), in proportion to
-    their value, and `highest-noise` to its cube. With `balanced`, the optimizer steps take turns in four bands of noise
+    their value, and `highest-noise` to its cube. With `balanced`, the batches take turns in bands of noise
     levels, and their gradients are scaled to one norm (docs/recipe.md#layout-and-detail).
     Flow-matching models are usually trained with `logit-normal` or `mode` (arXiv 2403.03206), which alone
     have the shift that sampling has at the image's size. `sampler` uses only the timesteps that sampling visits, each
@@ -504,11 +508,6 @@ class TrainingConfig(BaseConfig):
     def follows_drift(self) -> bool:
         """Whether the run sets its learning rate by the drift of its rounds."""
         return self.learning_rate == "auto" and self.optimizer != "prodigy"
-
-    @property
-    def follows_agreement(self) -> bool:
-        """Whether the run scales its steps by the agreement of each round's pairs with the last change."""
-        return self.schedule == "agreement"
 
     @property
     def max_batch_size(self) -> int:
@@ -904,10 +903,26 @@ def _find_training_conflicts(config: RunConfig) -> Iterator[str]:
         and training.learning_rate < MIN_PRODIGY_RATE
     ):
         yield "training.learning_rate: prodigy multiplies it with a step size of its own; set it to 1"
+    if training.optimizer == "kfac" and (obstacles := list_kfac_obstacles(config)):
+        yield f"training.optimizer: kfac does not support {', '.join(obstacles)}; set it to adamw"
     if training.snr_gamma and training.loss_weighting == "velocity":
         yield "training.snr_gamma weights the plain loss; remove it, or set training.loss_weighting: plain"
     if model.device == "cpu" and "fp16" in (model.dtype, training.precision):
         yield "fp16 needs a GPU; on the CPU, set model.dtype and training.precision to bf16 or fp32"
+
+
+def list_kfac_obstacles(config: RunConfig) -> list[str]:
+    """List the settings that K-FAC would have to ignore. It trains only the B matrices of a LoRA on a denoiser."""
+    defaults = TrainingConfig()
+    is_set = {
+        "model.modality: text": config.model.modality == "text",
+        f"adapter.method: {config.adapter.method}": config.adapter.method != "lora",
+        "adapter.text_encoders": config.adapter.text_encoders,
+        "training.weight_decay": config.training.weight_decay not in (0, defaults.weight_decay),
+        "training.betas": config.training.betas != defaults.betas,
+        "training.max_grad_norm": config.training.max_grad_norm != defaults.max_grad_norm,
+    }
+    return [setting for setting, applies in is_set.items() if applies]
 
 
 def _find_text_encoder_conflicts(config: RunConfig) -> Iterator[str]:

@@ -74,7 +74,7 @@ def format_plan_details(plan: Plan) -> list[str]:
         "round 1: passes of the first round",
     ]
     if measured := [stage for stage in plan.stages if stage in MEASUREMENT_STAGES]:
-        lines.append(f"{', '.join(measured)}: passes that set the step size; a run counts them as `train`")
+        lines.append(f"{', '.join(measured)}: passes that shape the step; a run counts them as `train`")
     if "final" in plan.stages:
         others = f", with {plan.other_prompts} prompts of other kinds" if plan.other_prompts else ""
         lines.append(f"final: the base model and the exported round on fresh seeds{others}")

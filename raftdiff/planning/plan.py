@@ -34,14 +34,14 @@ from raftdiff.loop.budget import (
 from raftdiff.loop.run import MAX_REPORT_TIME_FRACTION
 from raftdiff.reporting.previews import NUM_PREVIEWS
 from raftdiff.storage.checkpoints import CheckpointManager
-from raftdiff.training.agreement import choose_pairs
 from raftdiff.training.drift import NUM_PROBE_SAMPLES
+from raftdiff.training.natural_gradient import NUM_FISHER_ROWS, count_fisher_updates, count_trials
 from raftdiff.training.round_size import compute_round_size, get_min_steps
 from raftdiff.training.step_size import list_measured_steps, rescales_rounds
 from raftdiff.verdict.sequential import list_looks, needs_fresh_seeds
 
 EVALUATION_STAGES = ("preview", "evaluate", "final", "full size")
-MEASUREMENT_STAGES = ("agreement", "drift")  # of the step size; a run reports them as part of `train`
+MEASUREMENT_STAGES = ("curvature", "drift")  # which shape the step; a run reports them as part of `train`
 DISK_BYTES_PER_S = 500e6  # assumed: a SATA SSD
 EMPTY_REPORT = RoundReport(round=0, requested=0, scored=0, failed=0, skipped=0, selected=0, rewards={}, training={})
 
@@ -81,7 +81,7 @@ class PerformanceEstimate:
     seconds: Mapping[str, float]
     """For one image or text, by stage."""
     pass_seconds: Mapping[str, float] = field(default_factory=dict)
-    """For one pass without gradients: of the `agreement`, of the `drift`, and in `train` of the old policy."""
+    """For one pass: of the `curvature`, of the `drift`, and in `train` of the old policy."""
     fixed_seconds: Mapping[str, float] = field(default_factory=dict)
     """For each time that a stage runs, whatever its size. A probe counts it in `seconds`."""
     report_seconds: float = 0
@@ -323,15 +323,17 @@ class Plan:
         min_steps = get_min_steps(algorithm, config.model.modality)
         num_steps, num_rows, batch_size = compute_round_size(config.training, num_examples, min_steps)
         skipped_passes = 0
+        uses_kfac = config.training.optimizer == "kfac"
         if num_rows:
             work["train"] = self._count_work("train", num_rows * samples_per_example, steps=num_steps)
             if isinstance(algorithm, Imitation) and algorithm.baseline:
-                skipped_passes = min(math.floor(batch_size), num_rows)
+                skipped_passes = num_rows if uses_kfac else min(math.floor(batch_size), num_rows)
                 work["train"] += StageWork(passes=-skipped_passes)
             if config.training.follows_drift:
                 work["drift"] = self._count_drift_probe(num_steps, earlier)
-            if config.training.follows_agreement and number > 1 and "sample" in work:
-                work["agreement"] = StageWork(passes=2 * len(choose_pairs(self._dummy_groups)))
+            if uses_kfac:
+                num_updates = count_fisher_updates(is_first_step=not any("train" in plan.work for plan in earlier))
+                work["curvature"] = StageWork(passes=3 * NUM_FISHER_ROWS * num_updates)
         if self.held_out_data and not algorithm.pairs:
             work["judge"] = self._count_work("judge", self.held_out_data)
 
@@ -370,7 +372,10 @@ class Plan:
         """Count the passes of `DriftProbe`, at the start of a round and in each measurement."""
         modality = self.config.model.modality
         earlier_steps = sum(plan.work["train"].steps for plan in earlier if "train" in plan.work)
-        num_measurements = len(list_measured_steps(num_steps, earlier_steps)) + int(rescales_rounds(self.algorithm))
+        if self.config.training.optimizer == "kfac":
+            num_measurements = count_trials(is_first_step=not earlier_steps) + 1
+        else:
+            num_measurements = len(list_measured_steps(num_steps, earlier_steps)) + int(rescales_rounds(self.algorithm))
         num_jitters = 2 if self.config.training.precision in ("bf16", "fp16") else 1
         if modality == "image":
             rows_per_measurement = num_jitters * (2 if self.is_guided else 1)

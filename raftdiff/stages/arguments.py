@@ -10,7 +10,7 @@ from numbers import Integral
 from raftdiff.config.loading import validate_settings
 from raftdiff.config.schema import RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, short_repr
-from raftdiff.core.policy import Policy
+from raftdiff.core.policy import AdaptedSampler
 from raftdiff.core.references import ReferenceReward
 from raftdiff.core.reward import Reward, WeightedReward
 from raftdiff.core.reward_history import RewardHistory
@@ -43,14 +43,14 @@ def as_history(history: object) -> RewardHistory:
     return history or RewardHistory()
 
 
-def as_prompts(prompts: Sequence[PromptLike], policy: Policy) -> list[Prompt]:
+def as_prompts(prompts: Sequence[PromptLike], policy: AdaptedSampler) -> list[Prompt]:
     """Read a list of prompts as a run of this policy would.
 
     Raises:
         ConfigError: `policy` is no Policy, `prompts` is no list, or a prompt is repeated.
         DataError: there is no prompt, or one is invalid or does not fit the policy.
     """
-    if not isinstance(policy, Policy):
+    if not isinstance(policy, AdaptedSampler):
         raise ConfigError(f"policy: a {type(policy).__name__} is no Policy; pass `build(config, pipeline=...).policy`")
     if isinstance(prompts, str | os.PathLike):
         raise ConfigError(

@@ -182,7 +182,7 @@ def _name_rewards(
 
 def _validate_arguments(
     config: RunConfig,
-    policy: Policy,
+    policy: AdaptedSampler,
     seeds_per_prompt: int | None,
     seed: int | None,
     guidance_scales: Sequence[float],

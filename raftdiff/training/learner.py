@@ -1,21 +1,24 @@
-"""The learning part of a round: select, step, rescale, average (docs/recipe.md)."""
+"""The learning part of a round: select, compute the gradients, step (docs/recipe.md)."""
 
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 from accelerate import Accelerator
+from safetensors import SafetensorError, safe_open
 from safetensors.torch import load_file
 
 from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.errors import ConfigError
+from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.policy import ImagePolicy, Policy, TextPolicy
 from raftdiff.core.reward_history import RewardHistory
 from raftdiff.core.types import Example, Group, Phase, Sample
@@ -25,11 +28,11 @@ from raftdiff.runtime.devices.torch_state import default_torch_state
 from raftdiff.runtime.processes.distributed import all_reduce_mean
 from raftdiff.storage.safetensors_files import publish_safetensors, write_safetensors
 
-from .agreement import choose_pairs, measure_agreement
 from .drift import DriftProbe, choose_probe_samples, make_probe, make_probe_batcher
+from .natural_gradient import NaturalGradientTrainer
 from .round_size import RoundSize, compute_round_size, get_min_steps
 from .step_size import StepSize, TrainingRound, compute_update_scale, rescales_rounds
-from .trainer import ImageRewardFn, Trainer, make_generator, read_counters
+from .trainer import ImageRewardFn, Trainer, read_counters
 
 logger = logging.getLogger(__name__)
 
@@ -40,10 +43,12 @@ class Learner:
     With the default recipe for images, a round does this:
 
     1. The algorithm selects pairs of a better and a worse sample.
-    2. The *agreement* of the new pairs with the last round's change scales the step.
-    3. Optimizer steps minimize the algorithm's loss, and update an average of the weights.
-    4. The *drift* measures how far the round has moved the model. It corrects the learning rate, and the round's change
-       of the weights is rescaled to meet its target.
+    2. The gradients of their losses are added up, and preconditioned with K-FAC.
+    3. The *agreement* of these gradients with the change so far sets a target for the *drift*, the change of the
+       model's predictions.
+    4. The weights take one step, whose length meets that target.
+
+    Other recipes take an AdamW step for each batch, at a learning rate that follows the drift.
 
     Sample, evaluate and export inside `use_ema`, and do the rest outside. `examples/minimal_raft.py` is a whole loop.
 
@@ -62,7 +67,7 @@ class Learner:
         trainer: the optimizer, and the copies of the trained weights.
 
     Raises:
-        ConfigError: the settings follow the drift or the agreement, which cannot be measured for this policy.
+        ConfigError: the drift cannot be measured for this policy, or the optimizer does not suit it.
     """
 
     def __init__(
@@ -82,21 +87,21 @@ class Learner:
                 f"training.learning_rate: auto needs an ImagePolicy or a TextPolicy, and {type(policy).__name__} is "
                 "neither; set a number"
             )
-        if training.follows_agreement and not isinstance(policy, ImagePolicy):
-            raise ConfigError(
-                f"training.schedule: agreement needs an ImagePolicy, which {type(policy).__name__} is not; set another"
-            )
+        if training.schedule == "agreement" and training.optimizer != "kfac":
+            raise ConfigError("training.schedule: agreement needs training.optimizer: kfac; remove one of the two")
         if algorithm.baseline and training.schedule is None:
             logger.warning("the settings of this Learner lack the default recipe: pass `raftdiff.build(config).config`")
         self.policy = policy
         self.algorithm = algorithm
         self.round = 0
         self._config = training
+        self._adapter = config.adapter
         self._seed = config.seed
         self._uses_ema = False
         self._accelerator = accelerator or Accelerator()
         self._batcher = batcher or make_probe_batcher(config, self._accelerator)
-        self.trainer = Trainer(policy, algorithm, training, seed=config.seed, accelerator=self._accelerator)
+        trainer_class = NaturalGradientTrainer if training.optimizer == "kfac" else Trainer
+        self.trainer = trainer_class(policy, algorithm, training, seed=config.seed, accelerator=self._accelerator)
         self._step_size = StepSize(training, policy.modality, config.rounds)
         self._base_samples = base_samples
         self._probe_samples: list[Sample] = []
@@ -138,7 +143,7 @@ class Learner:
         examples = after_select(self.algorithm.select(groups, round=round, seed=self._seed, phase=phase))
         if history is not None:
             history.tied_prompts[round] = () if phase.improve else find_tied_prompts(groups, examples)
-        return self.train(examples, round=round, phase=phase, groups=groups, **options)
+        return self.train(examples, round=round, phase=phase, **options)
 
     @default_torch_state()
     def train(
@@ -147,7 +152,6 @@ class Learner:
         *,
         round: int,
         phase: Phase | None = None,
-        groups: Sequence[Group] = (),
         reward: ImageRewardFn | None = None,
         first_step: int = 0,
         after_step: Callable[[int, Mapping[str, float]], None] = lambda step, metrics: None,
@@ -159,9 +163,8 @@ class Learner:
             examples: the examples to train on.
             round: the round number, from 1.
             phase: see `update`.
-            groups: the scored samples that the examples were selected from, for the agreement.
             reward: passed to the loss as `Batch.reward`.
-            first_step: the optimizer step to resume from, after `load_state`.
+            first_step: the batch to resume from, after `load_state`. Each batch counts as a step, also with K-FAC.
             after_step: called with the number of steps taken and the metrics of the last one.
             should_end: called with the number of steps taken, except after the last. True ends the round there.
 
@@ -181,10 +184,6 @@ class Learner:
         num_steps = size.num_steps
         current = TrainingRound(number=round, num_examples=len(examples), num_steps=num_steps, lr_scale=phase.lr_scale)
         get_batch = trainer.prepare_round(examples, round, size, first_step=first_step)
-        if first_step == 0:
-            self._step_size.start_round()
-            if num_steps and not phase.improve:  # pairs that were trained on would always agree
-                self._follow_agreement(round, groups)
         if self._keeps_old_weights and (first_step == 0 or trainer.old is None):
             trainer.keep_old_weights()
         probe = self._start_probe() if num_steps and self._config.follows_drift else None
@@ -192,7 +191,7 @@ class Learner:
         for step in range(first_step, num_steps):
             rates = self._step_size.get_learning_rates(current, step, trainer.steps_done)
             metrics = trainer.step(get_batch(step), rates, round=round, step=step, reward=reward)
-            if probe is not None:
+            if probe is not None and self._step_size.controller is not None:
                 metrics["drift"] = self._follow_drift(current, step + 1, probe)
             after_step(step + 1, metrics)
             if step + 1 == num_steps:
@@ -201,7 +200,11 @@ class Learner:
                 break
 
         self.round = round
-        metrics = trainer.end_round(keep_as_previous=self._config.follows_agreement and num_steps > 0)
+        metrics = trainer.end_round()
+        if num_steps and isinstance(trainer, NaturalGradientTrainer):
+            # Pairs that were trained on would always agree.
+            has_new_pairs = self.algorithm.samples and not phase.improve
+            metrics |= self._take_natural_step(trainer, current, probe, has_new_pairs=has_new_pairs)
         return metrics | (self._step_size.summarize(current) if num_steps else {})
 
     def compute_round_size(self, num_examples: int) -> RoundSize:
@@ -229,20 +232,29 @@ class Learner:
 
     @property
     def _keeps_old_weights(self) -> bool:
-        measures_change = self._config.follows_drift or self._config.follows_agreement
-        return self.algorithm.baseline or self.algorithm.needs_log_ratio or measures_change
+        if isinstance(self.trainer, NaturalGradientTrainer):  # its weights stay as they are until the round ends
+            return False
+        return self.algorithm.baseline or self.algorithm.needs_log_ratio or self._config.follows_drift
 
-    def _follow_agreement(self, round: int, groups: Sequence[Group]) -> None:
-        """Scale the step by how much the new samples ask for the change since the last agreement."""
-        if self.trainer.previous is None:
-            return
-        assert isinstance(self.policy, ImagePolicy)
-        generator = make_generator(self._seed, round, 0, "agreement")
-        use_previous_policy = self.trainer.use_previous_policy
-        agreement = measure_agreement(self.policy, choose_pairs(groups), self._batcher, use_previous_policy, generator)
-        # Averaged, like the drift, so that all processes have the same rate despite rounding.
-        self._step_size.record_agreement(all_reduce_mean(self._accelerator, agreement))
-        self.trainer.previous = None
+    def _take_natural_step(
+        self, trainer: NaturalGradientTrainer, round: TrainingRound, probe: DriftProbe | None, *, has_new_pairs: bool
+    ) -> dict[str, float]:
+        """End a round of K-FAC with its step. Return its `learning_rate`, and the `agreement` and `drift` if any."""
+        metrics = {}
+        if has_new_pairs and not math.isnan(trainer.agreement):
+            metrics["agreement"] = trainer.agreement
+            self._step_size.record_agreement(trainer.agreement)
+        scale = self._step_size.get_round_scale(round, trainer.steps_done)
+        measure_drift = None if probe is None else partial(self._measure_drift, probe)
+        metrics["learning_rate"] = trainer.take_step(scale, measure_drift)
+        if measure_drift is not None:
+            metrics["drift"] = measure_drift()
+            self._probe = probe
+        return metrics
+
+    def _measure_drift(self, probe: DriftProbe) -> float:
+        """Average the drift, so that all processes take the same step despite rounding."""
+        return all_reduce_mean(self._accelerator, probe.measure())
 
     def _start_probe(self) -> DriftProbe:
         """Return a probe that compares with the start of the round, which is that of the last round if possible."""
@@ -259,10 +271,7 @@ class Learner:
         """Correct the rate after a step. After the last, scale the round to its target if the loss allows."""
         controller = self._step_size.controller
         assert controller is not None
-
-        def measure_drift() -> float:
-            return all_reduce_mean(self._accelerator, probe.measure())
-
+        measure_drift = partial(self._measure_drift, probe)
         self._step_size.record_step(round, step, self.trainer.optimizer.param_groups[0]["lr"], measure_drift)
         if step == round.num_steps and rescales_rounds(self.algorithm):
             target = self._step_size.get_target_drift(round, self.trainer.steps_done)
@@ -276,9 +285,8 @@ class Learner:
         """Copy everything that training continues from to the CPU.
 
         Returns:
-            The tensors by name of `adapter`, `optimizer`, `counters`, `ema` if it is enabled, and if they are kept,
-            `old` within a round or `previous` after it. If they are sharded, all processes must call this, and only the
-            main process gets them.
+            The tensors by name of `adapter`, `optimizer`, `counters`, `ema` if it is enabled, and within a round `old`
+            if it is kept. If they are sharded, all processes must call this, and only the main process gets them.
         """
         self._check_outside_ema()
         state = self.trainer.state()
@@ -311,13 +319,50 @@ class Learner:
         tensors = {f"{part}/{name}": value for part, values in self.state().items() for name, value in values.items()}
         if self._accelerator.is_main_process:
             with publish_safetensors(Path(path)) as staged:
-                write_safetensors(staged, tensors, {"format": "pt"})
+                write_safetensors(staged, tensors, {"format": "pt"} | self._describe_state())
         self._accelerator.wait_for_everyone()
 
     def load(self, path: str | Path) -> None:
-        """Continue from a file of `save`, with the results of an uninterrupted loop. See `load_state` for errors."""
-        state: dict[str, dict[str, torch.Tensor]] = {"optimizer": {}}  # which is empty before the first step
+        """Continue from a file of `save`, with the results of an uninterrupted loop.
+
+        Raises:
+            WeightsError: `save` did not write the file, or did so for another model, adapter or optimizer.
+        """
+        self._check_saved_state(Path(path))
+        state: dict[str, dict[str, torch.Tensor]] = {"optimizer": {}}  # which AdamW leaves empty before its first step
         for key, tensor in load_file(path, backend="pread").items():  # Windows cannot replace a file that is mapped
             part, _, name = key.partition("/")
             state.setdefault(part, {})[name] = tensor
         self.load_state(state)
+
+    def _describe_state(self) -> dict[str, str]:
+        """Return what the meaning of a state depends on, beyond the names and shapes of its tensors."""
+        return {
+            "base model": self.policy.fingerprint(),
+            "adapter.alpha": str(self._adapter.alpha),
+            "adapter.rank_stabilized": str(self._adapter.rank_stabilized),
+            "training.optimizer": str(self._config.optimizer),
+        }
+
+    def _check_saved_state(self, path: Path) -> None:
+        advice = "to train an exported LoRA further, give it as adapter.init_from"
+        try:
+            with safe_open(path, framework="pt") as file:
+                saved = file.metadata() or {}
+                is_lora = any("lora" in key.lower() for key in file.keys())  # noqa: SIM118
+        except (OSError, SafetensorError) as error:
+            reason = "is a folder" if path.is_dir() else f"cannot be read ({error})"
+            raise WeightsError(
+                f"{path} {reason}, and `Learner.load` takes a file of `Learner.save`; {advice}"
+            ) from None
+        expected = self._describe_state()
+        if not expected.keys() <= saved.keys():
+            content = "an exported LoRA, without a training state" if is_lora else "no file of `Learner.save`"
+            raise WeightsError(f"{path} is {content}; {advice}")
+        differences = [
+            f"{name} is {saved[name]} in the file and {value} here"
+            for name, value in expected.items()
+            if saved[name] != value
+        ]
+        if differences:
+            raise WeightsError(f"{path} was saved with other settings: {'; '.join(differences)}")

@@ -3,10 +3,8 @@
 How far should a round go? `StepSize` multiplies the first round's step by a scale: that of the schedule, which for
 losses that compare good and bad images follows the agreement, and that of the phase, which halves after harm.
 
-Which learning rate gets it there? `DriftController` finds the rate at which a round with a scale of 1 has the target
-drift. The drift grows with the square of the scale.
-
-drift.py and agreement.py take the two measurements.
+Which learning rate gets it there? For optimizers that step after each batch, `DriftController` finds the rate at which
+a round with a scale of 1 has the target drift. The drift grows with the square of the scale.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ from raftdiff.runtime.devices.optimizer import INITIAL_LEARNING_RATE, get_initia
 # -- how far a round should go ----------------------------------------------------------------------------------------
 
 NUM_NOISE_BANDS = 4  # of `training.timesteps: balanced`, each of which gets steps of the same size
-AGREEMENT_GAIN = 0.25  # the change of the scale's logarithm for each unit by which the agreement exceeds the scale
+AGREEMENT_GAIN = 0.15  # the change of the scale's logarithm for each unit by which the agreement exceeds the scale
 MIN_SCALE = 0.05  # from which a run can still recover
 MAX_SCALE = 2.0
 FULL_ROUND_EXAMPLES = 16  # fewer are less evidence, and get that fraction of the drift
@@ -56,25 +54,20 @@ class StepSize:
     """The learning rates of a run's optimizer steps.
 
     Attributes:
-        controller: finds the learning rate. None if the settings state it.
+        controller: finds the learning rate. None if the settings state it, or if K-FAC searches for each step's.
     """
 
     def __init__(self, config: TrainingConfig, modality: str, rounds: int):
         self._config = config
         self._rounds = rounds
         self._target_drift = config.target_drift or TARGET_DRIFTS[modality]
-        self._agreement = math.nan
         self._agreement_scale = 1.0
-        self.controller = DriftController(MAX_SETTLED_GROWTH[modality]) if config.follows_drift else None
-
-    def start_round(self) -> None:
-        """Forget the agreement of the last round, but keep the scale that it led to."""
-        self._agreement = math.nan
+        needs_controller = config.follows_drift and config.optimizer != "kfac"
+        self.controller = DriftController(MAX_SETTLED_GROWTH[modality]) if needs_controller else None
 
     def record_agreement(self, agreement: float) -> None:
-        """Adapt the step of the round that starts. NaN means that it has no new pairs, and so no evidence."""
-        self._agreement = agreement
-        self._agreement_scale = follow_agreement(self._agreement_scale, 0.0 if math.isnan(agreement) else agreement)
+        """Adapt the step of the present round."""
+        self._agreement_scale = follow_agreement(self._agreement_scale, agreement)
 
     def get_scale(self, round: TrainingRound, progress_in_round: float = 0.5) -> float:
         """Return the size of a round's steps, relative to those that reach `training.target_drift`."""
@@ -109,15 +102,17 @@ class StepSize:
         assert self.controller is not None
         self.controller.step(step, round.num_steps, rate, self._target_drift, measure_drift)
 
+    def get_round_scale(self, round: TrainingRound, steps_done: int) -> float:
+        """Return the scale of a whole round, with the warm-up."""
+        return self.get_scale(round) * self._get_warmup_scale(steps_done)
+
     def get_target_drift(self, round: TrainingRound, steps_done: int) -> float:
         """Return the drift that a round should end with."""
-        return (self.get_scale(round) * self._get_warmup_scale(steps_done)) ** 2 * self._target_drift
+        return self.get_round_scale(round, steps_done) ** 2 * self._target_drift
 
     def summarize(self, round: TrainingRound) -> dict[str, float]:
-        """Return the `step_scale` of a finished round, and its `agreement` and `drift` if they were measured."""
+        """Return the `step_scale` of a finished round, and the `drift` that the controller has measured."""
         metrics = {"step_scale": self.get_scale(round)}
-        if not math.isnan(self._agreement):
-            metrics["agreement"] = self._agreement
         if self.controller is not None:
             metrics["drift"] = self.controller.drift
         return metrics
@@ -125,17 +120,16 @@ class StepSize:
     def state(self) -> dict[str, float]:
         """Return the numbers that a checkpoint saves."""
         state = asdict(self.controller) if self.controller else {}
-        if not math.isnan(self._agreement):
-            state["agreement"] = self._agreement
-        return state | {"agreement_scale": self._agreement_scale}
+        return state | {"agreement_scale": self._agreement_scale, "target_drift": self._target_drift}
 
     def load_state(self, state: Mapping[str, float]) -> None:
         """Restore a `state`. What it lacks starts anew, as when the learning rate has changed to `auto`."""
         values = dict(state)
-        self._agreement = values.pop("agreement", math.nan)
         self._agreement_scale = values.pop("agreement_scale", 1.0)
+        saved_target = values.pop("target_drift", self._target_drift)
         if self.controller is not None:
             self.controller = replace(DriftController(self.controller.max_settled_growth), **values)
+            self.controller.scale_target(self._target_drift / saved_target)
 
 
 # -- which learning rate gets it there --------------------------------------------------------------------------------
@@ -180,6 +174,12 @@ class DriftController:
         if not self.needed_sum:
             return INITIAL_LEARNING_RATE
         return min(self.needed_sum / num_steps, self.max_learning_rate)
+
+    def scale_target(self, factor: float) -> None:
+        """Adapt the rate and its bound to a target that is `factor` times the one that they were found for."""
+        self.needed_sum *= math.sqrt(factor)
+        if self.earlier_steps >= NUM_SETTLING_STEPS:
+            self.max_learning_rate = min(self.max_learning_rate * math.sqrt(factor), MAX_LEARNING_RATE)
 
     def step(self, step: int, num_steps: int, rate: float, target: float, measure_drift: Callable[[], float]) -> None:
         """Count a step. If a measurement of the drift is due, correct the rate. One that fails changes nothing.

@@ -13,6 +13,7 @@ from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import lru_cache, partial
+from typing import Any
 
 import torch
 from accelerate import Accelerator
@@ -42,6 +43,8 @@ from .round_size import RoundSize
 from .step_size import NUM_NOISE_BANDS
 
 ImageRewardFn = Callable[[torch.Tensor, Sequence[str]], torch.Tensor]
+LossFn = Callable[[Any, Batch], tuple[torch.Tensor, dict[str, torch.Tensor]]]
+"""See `Algorithm.loss`."""
 MAX_CONSECUTIVE_SKIPS = 3  # the run stops after this many steps in a row without a finite loss and gradient
 NUM_ROUNDING_EXAMPLES = 32  # passed to `Algorithm.measure_rounding`
 
@@ -52,7 +55,6 @@ class Trainer:
     Attributes:
         ema: the average of the weights, with `training.ema_decay`.
         old: the weights from the start of the round while it trains, after `keep_old_weights`.
-        previous: the same afterwards, in host memory, for the next agreement.
     """
 
     def __init__(
@@ -75,12 +77,12 @@ class Trainer:
         self.scaler = torch.amp.GradScaler(self.device.type, enabled=config.precision == "fp16" or has_fp16_weights)
         self.ema = self._copy_parameters() if config.ema_decay else None
         self.old: list[torch.Tensor] | None = None
-        self.previous: list[torch.Tensor] | None = None
         self.micro_batch_size = config.micro_batch_size or config.max_batch_size
         self.steps_done = 0
         self.rounding = 0.0
         self._round_totals: dict[str, float] = {}  # this round's steps, skipped steps, and sums of metrics
         self._consecutive_skips = 0
+        self._reward: ImageRewardFn | None = None
 
     @property
     def device(self) -> torch.device:
@@ -124,9 +126,9 @@ class Trainer:
         self._reward = reward
         for group, rate in zip(self.optimizer.param_groups, rates, strict=False):
             group["lr"] = rate
-        with self._seed_dropout(round, step):
+        with self._seed_dropout(round, step, "dropout"):
             metrics = self._step(examples, round, step)
-        if _is_finite(metrics):
+        if is_finite(metrics):
             self._add_to_totals({**metrics, "steps": 1.0})
             self._consecutive_skips = 0
         else:
@@ -144,11 +146,8 @@ class Trainer:
         """Copy the present weights to `old`, until the round ends."""
         self.old = self._copy_parameters()
 
-    def end_round(self, *, keep_as_previous: bool) -> dict[str, float]:
-        """Release `old`, or make it `previous` if there is none. Return the means and counts of the round's steps."""
-        if keep_as_previous and self.previous is None:
-            assert self.old is not None
-            self.previous = _offload(self.old)
+    def end_round(self) -> dict[str, float]:
+        """Release `old`, and return the means and counts of the round's steps."""
         self.old = None
         counts = {name: self._round_totals[name] for name in ("steps", "skipped_steps")}
         means = {name: total / counts["steps"] for name, total in self._round_totals.items() if name not in counts}
@@ -170,11 +169,6 @@ class Trainer:
         if self.old is None:
             return nullcontext()
         return swap_parameters(self.parameters, self.old)
-
-    def use_previous_policy(self) -> AbstractContextManager[None]:
-        """Return a context manager that swaps in the weights `previous`."""
-        assert self.previous is not None
-        return swap_parameters(self.parameters, self.previous)
 
     def _add_to_totals(self, values: Mapping[str, float]) -> None:
         for name, value in values.items():
@@ -214,9 +208,9 @@ class Trainer:
     # -- one step -------------------------------------------------------------------------------------------------
 
     @contextmanager
-    def _seed_dropout(self, round: int, step: int) -> Iterator[None]:
+    def _seed_dropout(self, round: int, step: int, purpose: str) -> Iterator[None]:
         """Seed the global generators for one step, because dropout takes no generator of its own."""
-        seed = make_generator(self.seed, round, step, f"dropout/{self.accelerator.process_index}").initial_seed()
+        seed = make_generator(self.seed, round, step, f"{purpose}/{self.accelerator.process_index}").initial_seed()
         with seed_torch_rngs(self.device, seed):
             yield
 
@@ -234,7 +228,7 @@ class Trainer:
         rows = [example] * self.accelerator.num_processes
         noise = self.policy.draw_noise([row.sample for row in rows], make_generator(self.seed, 0, 0, "draw"))
         noise = replace(noise, dropped_B=torch.zeros_like(noise.dropped_B))
-        if self._accumulate_gradients(rows, noise, step=0) is None:
+        if self._accumulate_gradients(rows, noise, self.algorithm.loss, updates=0) is None:
             self._halve_micro_batch_size(len(rows))  # raises ConfigError
 
     def _step(self, examples: Sequence[Example], round: int, step: int) -> dict[str, float]:
@@ -243,39 +237,62 @@ class Trainer:
         rows = sorted(examples, key=lambda example: example.sample.size)
         noise = self.policy.draw_noise([row.sample for row in rows], make_generator(self.seed, round, step, "draw"))
         if self.config.timesteps == "balanced":
-            band = self.steps_done % NUM_NOISE_BANDS
-            noise = replace(noise, quantile_B=(band + noise.quantile_B) / NUM_NOISE_BANDS)
+            noise = replace(noise, quantile_B=self._move_into_band(noise.quantile_B, step))
+        metrics = self._compute_gradients(rows, noise, self.algorithm.loss, updates=self._count_updates(step))
+        if is_finite(metrics):
+            self._apply_gradients(rows, metrics["gradient_norm"])
+        self.zero_grad()
+        return metrics
+
+    def _move_into_band(self, quantile_B: torch.Tensor, step: int) -> torch.Tensor:
+        """Map quantiles, [B], into the band of noise levels whose turn it is."""
+        return (self.steps_done % NUM_NOISE_BANDS + quantile_B) / NUM_NOISE_BANDS
+
+    def _count_updates(self, step: int) -> int:
+        """Count the changes of the weights in the round before this step."""
+        return step
+
+    def _apply_gradients(self, rows: Sequence[Example], norm: float) -> None:
+        if self.config.timesteps == "balanced":
+            self._normalize_gradients(norm)
+        self.optimizer.step()
+        self._count_step()
+
+    def _count_step(self) -> None:
+        self.steps_done += 1
+        self._update_ema()
+
+    def zero_grad(self) -> None:
+        """Release the gradients."""
+        for parameter in self.parameters:
+            parameter.grad = None
+
+    def _compute_gradients(
+        self, rows: Sequence[Example], noise: TrainingNoise, loss: LossFn, *, updates: int
+    ) -> dict[str, float]:
+        """Compute the unscaled and clipped gradients of a batch over all processes, and return its metrics."""
         initial_scale = self.scaler.get_scale()  # 1 without fp16
         scale = initial_scale
-        metrics = self._compute_gradients(rows, noise, step)
+        metrics = self._compute_at_loss_scale(rows, noise, loss, updates=updates)
         # Scaled gradients overflow until the loss scale is low enough. Skipping these steps, as is usual, would lose
         # whole rounds, which may have only a few steps. So the step is repeated with a lower scale.
         while scale > 1 and math.isfinite(metrics["loss"]) and not math.isfinite(metrics["gradient_norm"]):
             scale /= 2
             self.scaler.update(scale)
-            self.optimizer.zero_grad(set_to_none=True)
-            metrics = self._compute_gradients(rows, noise, step)
-
-        if _is_finite(metrics):
-            if self.config.timesteps == "balanced":
-                self._normalize_gradients(metrics["gradient_norm"])
-            self.scaler.step(self.optimizer)
-            self.scaler.update()
-            self.steps_done += 1
-            self._update_ema()
-        else:
-            self.scaler.update(initial_scale)  # the scale was not the cause
-        self.optimizer.zero_grad(set_to_none=True)
+            self.zero_grad()
+            metrics = self._compute_at_loss_scale(rows, noise, loss, updates=updates)
+        self.scaler.update(None if is_finite(metrics) else initial_scale)  # otherwise the scale was not the cause
         return metrics
 
-    def _compute_gradients(self, rows: Sequence[Example], noise: TrainingNoise, step: int) -> dict[str, float]:
-        """Compute the unscaled and clipped gradients of a batch over all processes, and return its metrics."""
+    def _compute_at_loss_scale(
+        self, rows: Sequence[Example], noise: TrainingNoise, loss: LossFn, *, updates: int
+    ) -> dict[str, float]:
         while True:
-            partial_sums = self._accumulate_gradients(rows, noise, step)
+            partial_sums = self._accumulate_gradients(rows, noise, loss, updates=updates)
             # If any process ran out of memory, all retry, so that they agree on the micro-batch size.
             if not any_process(self.accelerator, partial_sums is None):
                 break
-            self.optimizer.zero_grad(set_to_none=True)
+            self.zero_grad()
             self._halve_micro_batch_size(len(rows))
             self.policy.cache_reference(())  # its batches may be too large as well
         assert partial_sums is not None
@@ -316,7 +333,7 @@ class Trainer:
         )
 
     def _accumulate_gradients(
-        self, rows: Sequence[Example], noise: TrainingNoise, step: int
+        self, rows: Sequence[Example], noise: TrainingNoise, loss: LossFn, *, updates: int
     ) -> list[tuple[str, torch.Tensor]] | None:
         """Accumulate the gradients of this process's rows in micro-batches.
 
@@ -335,13 +352,13 @@ class Trainer:
                     examples=read_examples(examples),
                     weight_B=to_device(torch.tensor([example.weight for example in examples]), self.device),
                     noise=noise.rows(indices),
-                    updates=step,
+                    updates=updates,
                     rounding=self.rounding,
                     use_ema=self.use_ema,
                     use_old_policy=self.use_old_policy,
                     reward=self._reward,
                 )
-                loss_B, metrics = self.algorithm.loss(self.policy, batch)
+                loss_B, metrics = loss(self.policy, batch)
                 self.policy.backward(self.scaler.scale(loss_B[:num_real_rows].sum() / len(rows)))
                 # With a `device_map`, a reward is on the device of the VAE.
                 for name, value_B in {"loss": loss_B, **metrics}.items():
@@ -408,13 +425,12 @@ class Trainer:
         for name, total in self._round_totals.items():
             counters[f"tally.{name}"] = torch.tensor(total, dtype=torch.float64)
         counters[f"rounding.{self.config.precision}"] = torch.tensor(self.rounding, dtype=torch.float64)
-        optimizer_tensors = get_optimizer_tensors(self.optimizer)
         state = {
             "adapter": self.policy.adapter_state(),
-            "optimizer": {name: gather_to_cpu(tensor) for name, tensor in optimizer_tensors.items()},
+            "optimizer": {name: gather_to_cpu(tensor) for name, tensor in self._get_optimizer_tensors().items()},
             "counters": counters,
         }
-        for part, weights in (("ema", self.ema), ("old", self.old), ("previous", self.previous)):
+        for part, weights in (("ema", self.ema), ("old", self.old)):
             if weights is not None:
                 with swap_parameters(self.parameters, weights):
                     state[part] = self.policy.adapter_state()
@@ -431,12 +447,8 @@ class Trainer:
         if "old" in state:
             self.policy.load_adapter(state["old"])
             self.old = self._copy_parameters()
-        self.previous = None
-        if "previous" in state and self.config.follows_agreement:
-            self.policy.load_adapter(state["previous"])
-            self.previous = _offload(self._copy_parameters())
         self.policy.load_adapter(state["adapter"])
-        load_optimizer_tensors(self.optimizer, state["optimizer"], self.device)
+        self._load_optimizer_tensors(state["optimizer"])
 
         counters = state["counters"]
         self.steps_done = int(counters["steps_done"])
@@ -446,6 +458,12 @@ class Trainer:
             scaler_state = self.scaler.state_dict()
             scaler_state["scale"] = float(counters["loss_scale"])
             self.scaler.load_state_dict(scaler_state)
+
+    def _get_optimizer_tensors(self) -> dict[str, torch.Tensor]:
+        return get_optimizer_tensors(self.optimizer)
+
+    def _load_optimizer_tensors(self, tensors: Mapping[str, torch.Tensor]) -> None:
+        load_optimizer_tensors(self.optimizer, tensors, self.device)
 
 
 def _get_batch_indices(
@@ -461,17 +479,13 @@ def _get_batch_indices(
     return indices
 
 
-def _offload(weights: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-    """Move weights to the CPU, unless they are sharded, to leave the GPU's memory to sampling."""
-    return [weight if isinstance(weight, DTensor) else weight.cpu() for weight in weights]
-
-
 def read_counters(counters: Mapping[str, torch.Tensor], prefix: str) -> dict[str, float]:
     """Return the counters whose names have a prefix, without it."""
     return {name.removeprefix(prefix): float(value) for name, value in counters.items() if name.startswith(prefix)}
 
 
-def _is_finite(metrics: Mapping[str, float]) -> bool:
+def is_finite(metrics: Mapping[str, float]) -> bool:
+    """Return whether the loss and the gradient of a batch are finite."""
     return math.isfinite(metrics["loss"]) and math.isfinite(metrics["gradient_norm"])
 
 

@@ -159,7 +159,7 @@ def test_few_step_model_trains_at_its_own_timesteps(algorithm, steps, timesteps)
 
 def test_recipe_fills_only_the_settings_that_are_left_open():
     default = resolve(RunConfig())
-    assert (default.adapter.targets, default.training.epochs, default.training.caption_dropout) == ("all", 2, 0)
+    assert (default.adapter.targets, default.training.epochs, default.training.caption_dropout) == ("all", 1, 0)
     assert resolve(default) == default
 
     training = {"steps": 5, "timesteps": "uniform", "caption_dropout": 0.1}

@@ -32,7 +32,7 @@ def test_known_prompt_supplies_input_images(family):
         assert shown.shape == (3, 64, 64)
         torch.testing.assert_close(shown.int(), expected.image.int(), atol=1, rtol=0)
     assert rows[2].images["base"].sample.prompt.input_images == known[0].input_images
-    assert pages.render("board", rows=rows, best_of=1).count('alt="input: ') == 4
+    assert pages.render("board", rows=rows, best_of=1, strengths={}).count('alt="input: ') == 4
 
     side = PairSide(model="base", seed=3, scores={}, png=rows[0].images["base"].png)
     pair = Pair(token="", prompt=known[1].text, left=side, right=side)

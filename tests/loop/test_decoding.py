@@ -117,7 +117,8 @@ def test_run_decodes_each_image_once(tmp_path, decodings, features):
         tmp_path,
         rounds=3,
         rewards=[{"name": "channel-0"}, {"name": "channel-1"}],
-        training={"learning_rate": "auto", "schedule": "agreement"},
+        algorithm={"options": {"baseline": True}},
+        training={"learning_rate": "auto"},
         evaluation={"seeds_per_prompt": 2, "every": 1, "held_out_rewards": [{"name": "channel-2"}]},
     )
     run = build(config, pipeline=make_tiny_pipeline(), rewards=rewards, display=Display(start_stage))

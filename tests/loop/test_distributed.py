@@ -21,6 +21,7 @@ from safetensors.torch import load, load_file
 from torch.distributed.tensor import DTensor
 
 from raftdiff.assembly.build import build
+from raftdiff.config.open_settings import fill_open_settings
 from raftdiff.config.schema import AdapterConfig, TrainingConfig
 from raftdiff.core.errors import ConfigError, DataError, ScoringError
 from raftdiff.core.types import Example, Prompt
@@ -255,7 +256,10 @@ def test_default_recipe_matches_single_process(tmp_path, request, sharded):
         "training": {"learning_rate": "auto", "save_every_steps": 2},
         "evaluation": {"full_size": {"height": 32, "width": 32}},
     }
-    alone = run_rounds(make_pipeline_run(make_tiny_config(tmp_path / "one", **settings))).reports[1]
+    single_config = make_tiny_config(tmp_path / "one", **settings)
+    if sharded:  # which takes AdamW by itself
+        single_config = fill_open_settings(single_config, {"training.optimizer": "adamw"})
+    alone = run_rounds(make_pipeline_run(single_config)).reports[1]
     if sharded:
         request.getfixturevalue("fsdp_environment")
     config = make_tiny_config(tmp_path / "two", **settings)

@@ -23,6 +23,7 @@ from raftdiff.cli.main import main
 from raftdiff.cli.options import PUBLIC_DEMOS
 from raftdiff.config.comparison import load_compare_config
 from raftdiff.config.loading import PRESETS_DIR, diff_configs
+from raftdiff.config.recipes import DISTILLED_TARGET_DRIFT
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.registry import ALGORITHMS as ALGORITHM_REGISTRY
 from raftdiff.core.reward import WeightedReward
@@ -79,9 +80,9 @@ def test_probe_reports_predictions_of_nan(tmp_path):
         (8, 1.5, "sampler", 0.02),  # SDXL Lightning
         (10, 2.0, "sampler", 0.02),
         (4, None, "sampler", 0.02),  # FLUX.1 schnell
-        (12, None, "balanced", 0.1),  # a quick look at SDXL, whose default is 5
-        (10, 5.0, "balanced", 0.1),
-        (20, 1.0, "balanced", 0.1),  # FLUX.1 dev
+        (12, None, "balanced", 0.06),  # a quick look at SDXL, whose default is 5
+        (10, 5.0, "balanced", 0.06),
+        (20, 1.0, "balanced", 0.06),  # FLUX.1 dev
     ],
 )
 def test_distilled_model_trains_at_its_timesteps_in_smaller_steps(steps, guidance_scale, timesteps, drift):
@@ -114,7 +115,7 @@ def test_public_demo_does_not_get_the_recipe_of_a_distilled_model(task):
     _, config = load_compare_config(PRESETS_DIR / "demos" / f"{task}.yaml").runs()[0]
     training = resolve(config).training
     assert training.timesteps == "balanced"
-    assert training.target_drift == 0.1
+    assert training.target_drift > DISTILLED_TARGET_DRIFT
 
 
 @pytest.mark.parametrize(
@@ -147,7 +148,8 @@ def test_policy_gradients_on_images_train_the_first_steps_of_ten(options, fracti
 @pytest.mark.integration
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_drift_does_not_depend_on_alpha(tmp_path, algorithm):
-    settings = {"steps": 16, "target_drift": 0.002}  # which the tiny model reaches below `MAX_LEARNING_RATE`
+    # The tiny model reaches this target below `MAX_LEARNING_RATE`.
+    settings = {"optimizer": "adamw", "steps": 16, "target_drift": 0.002}
     training = []
     for alpha in (2, 32):
         config = configure(tmp_path / str(alpha), algorithm, rounds=1, adapter={"alpha": alpha}, training=settings)
@@ -158,8 +160,9 @@ def test_drift_does_not_depend_on_alpha(tmp_path, algorithm):
 
 
 @pytest.mark.integration
-def test_rounds_with_a_baseline_end_at_their_target_drift(tmp_path):
-    config = configure(tmp_path, rounds=4, training={"steps": 8, "target_drift": 0.002})
+@pytest.mark.parametrize("optimizer", ["kfac", "adamw"])
+def test_rounds_with_a_baseline_end_at_their_target_drift(tmp_path, optimizer):
+    config = configure(tmp_path, rounds=4, training={"optimizer": optimizer, "steps": 8, "target_drift": 0.002})
     for report in run_rounds(make_pipeline_run(config)).reports[1:]:
         assert report.training["drift"] == pytest.approx(0.002 * report.training["step_scale"] ** 2, rel=0.2)
 
@@ -169,7 +172,8 @@ def test_ema_follows_a_rescaled_round(tmp_path, monkeypatch):
     changes = []
     for scale in (1.0, 0.5):
         monkeypatch.setattr("raftdiff.training.learner.compute_update_scale", lambda drift, target, scale=scale: scale)
-        config = configure(tmp_path / str(scale), rounds=1, training={"steps": 8, "target_drift": 0.002})
+        training = {"optimizer": "adamw", "steps": 8, "target_drift": 0.002}
+        config = configure(tmp_path / str(scale), rounds=1, training=training)
         run_rounds(make_pipeline_run(config))
         adapter = load(read_exported_adapter(config.folder))
         changes.append(torch.cat([value.flatten() for name, value in adapter.items() if "lora_B" in name]).norm())
@@ -187,10 +191,10 @@ def test_report_shows_the_rate_the_drift_and_the_agreement(plain_run):
 @pytest.mark.parametrize("modality", ["image", "text"])
 @pytest.mark.parametrize("algorithm", ALGORITHM_REGISTRY.names())
 @pytest.mark.parametrize(("name", "value"), [("learning_rate", 1e-4), ("optimizer", "prodigy")])
-def test_step_size_of_the_user_changes_no_other_setting(modality, algorithm, name, value):
-    config = RunConfig(algorithm=algorithm, model={"modality": modality})
-    changed = config.model_copy(update={"training": config.training.model_copy(update={name: value})})
-    assert list(diff_configs(resolve(config), resolve(changed))) == [f"training.{name}"]
+def test_step_size_of_the_user_changes_no_other_setting_of_adamw(modality, algorithm, name, value):
+    adamw = RunConfig(algorithm=algorithm, model={"modality": modality}, training={"optimizer": "adamw"})
+    changed = RunConfig(algorithm=algorithm, model={"modality": modality}, training={name: value})
+    assert list(diff_configs(resolve(adamw), resolve(changed))) == [f"training.{name}"]
 
 
 @pytest.mark.integration

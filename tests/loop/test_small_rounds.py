@@ -72,10 +72,11 @@ def test_plan_counts_the_passes_of_small_rounds(whole_run):
     run = make_pipeline_run(whole_run.config)
     plan = build_static_plan(run.config, run.algorithm, counts=InputCounts(len(PROMPTS), len(PROMPTS), 0))
     num_passes = sum(cost.passes for report in whole_run.reports for cost in report.costs)
-    num_tied_pairs = sum(2 - report.selected for report in whole_run.reports[2:])  # the agreement skips them
     empty_rounds = [plan.rounds[report.round] for report in whole_run.reports[1:] if not report.selected]
-    num_untrained = sum(planned.work[stage].passes for planned in empty_rounds for stage in ("train", "drift"))
-    assert plan.total_passes == num_passes + 2 * num_tied_pairs + num_untrained
+    num_untrained = sum(
+        planned.work[stage].passes for planned in empty_rounds for stage in ("train", "drift", "curvature")
+    )
+    assert plan.total_passes == num_passes + num_untrained
 
 
 def train_until_death_in_round_4(config: RunConfig, last_stage: str) -> None:

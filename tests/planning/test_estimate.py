@@ -101,6 +101,7 @@ def test_times_match_hand_computed_values():
         "model": {"path": SDXL, "gradient_checkpointing": True},
         "rewards": ["jpeg", "image-stats"],  # without models
         "sampling": {"batch_size": 4},
+        "training": {"optimizer": "adamw"},
         "evaluation": {"held_out_rewards": [{"name": "jpeg", "label": "size"}]},
     }
     config = parse_config(settings, where="test")
@@ -114,7 +115,7 @@ def test_times_match_hand_computed_values():
         "log-ratio": 7 + 3,
         "judge": 8 * 7,
     }
-    assert estimate.pass_seconds(gpu) == {"train": 5, "agreement": 5, "drift": 7}
+    assert estimate.pass_seconds(gpu) == {"train": 5, "curvature": 7, "drift": 7}
     assert estimate.fixed_seconds == {"sample": 4 * 2 * 20, "evaluate": 4 * 2 * 20 + 2 * 5, "final": 2 * 4 * 2 * 20}
 
 

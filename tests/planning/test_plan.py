@@ -70,14 +70,15 @@ def test_demo_counts_match_hand_computed_values():
     # 16 prompts x 4 samples in 10 guided steps, and four rewards
     assert first["sample"] == StageWork(images=64, passes=1280)
     assert first["score"] == StageWork(images=64, scorings=256)
-    # 2 epochs on 32 pairs, and two more passes for a loser, one in the first step of 8 pairs
-    assert first["train"] == third["train"] == StageWork(images=128, steps=8, passes=128 * 3 + 64 * 2 - 8)
-    # the error of 4 samples, and their guided predictions at the start and 5 times; later before and after rescaling
+    # 32 pairs, each once
+    assert first["train"] == third["train"] == StageWork(images=64, steps=4, passes=64 * 3)
+    # the error of 4 samples, and their guided predictions at the start and 5 times; later 3 times
     assert first["drift"] == StageWork(passes=4 + 6 * 4 * 2)
-    assert third["drift"] == StageWork(passes=2 * 4 * 2)
-    assert third["agreement"] == StageWork(passes=32 * 2)
+    assert third["drift"] == StageWork(passes=3 * 4 * 2)
+    assert first["curvature"] == StageWork(passes=32 * 3)
+    assert third["curvature"] == StageWork(passes=8 * 3)
     assert first["preview"] == StageWork(images=4, passes=60)  # at the mean cost of the two scales
-    assert list(first) == ["sample", "score", "train", "drift", "preview"]
+    assert list(first) == ["sample", "score", "train", "drift", "curvature", "preview"]
 
 
 ONE_EPOCH = {"steps": None, "epochs": 1}
@@ -304,14 +305,14 @@ def test_probe_measures_every_stage_and_leaves_no_file(tmp_path):
 
 
 @pytest.mark.integration
-def test_probe_counts_baseline_drift_and_agreement(tmp_path):
+def test_probe_counts_baseline_drift_and_curvature(tmp_path):
     training = ONE_EPOCH | {"learning_rate": "auto", "schedule": "agreement"}
     config = make_tiny_config(tmp_path, training=training, algorithm={"options": {"baseline": True}})
     made = build_measured_plan(make_pipeline_run(config))
-    assert made.passes["train"] == pytest.approx(3 + 2 / 2)  # although the probe's first step skips a pass
+    assert made.passes["train"] == pytest.approx(3 + 1 / 2)  # with the pass of the old policy, which is skipped
     assert [one.work for one in made.rounds] == list_planned_work(config)
-    pass_s = made.speed.seconds["train"] / 4
-    assert made.seconds["agreement"] == pytest.approx(4 * 2 * pass_s)  # the 4 pairs of the second round
+    pass_s = made.speed.seconds["train"] / 3.5
+    assert made.seconds["curvature"] == pytest.approx((32 + 8) * 3 * pass_s)
     assert made.seconds["drift"] == pytest.approx(made.stages["drift"].passes * pass_s)
     assert made.overhead_seconds["report"] > 0
 
@@ -374,7 +375,7 @@ def test_time_is_measured_seconds_times_counts(tmp_path):
 def test_time_includes_step_size_and_fixed_costs():
     speed = PerformanceEstimate(
         seconds={"sample": 1.0, "score": 0.0, "train": 2.0, "evaluate": 0.0},
-        pass_seconds={"train": 0.5, "agreement": 0.25, "drift": 0.125},
+        pass_seconds={"train": 0.5, "curvature": 0.25, "drift": 0.125},
         fixed_seconds={"sample": 3.0, "evaluate": 7.0},
         parameters=1,
         source="",
@@ -382,9 +383,9 @@ def test_time_includes_step_size_and_fixed_costs():
     seconds = replace(plan(load_preset("demo")), speed=speed).seconds
     # 5 rounds of 64 images, with the counts of `test_demo_counts_match_hand_computed_values`
     assert seconds["sample"] == 5 * (64 + 3)
-    assert seconds["train"] == 5 * (128 * 2 - 8 * 0.5)
-    assert seconds["agreement"] == 4 * 64 * 0.25
-    assert seconds["drift"] == (52 + 4 * 16) * 0.125
+    assert seconds["train"] == 5 * (64 * 2 - 32 * 0.5)
+    assert seconds["curvature"] == (96 + 4 * 24) * 0.25
+    assert seconds["drift"] == (52 + 4 * 24) * 0.125
     assert seconds["evaluate"] == 2 * 7
 
 

@@ -8,7 +8,7 @@ from raftdiff.planning.plan import MEASUREMENT_STAGES, RoundPlan
 
 
 def count_reported_passes(round_plan: RoundPlan) -> dict[str, int]:
-    """Return the passes of the stages that have any, with the drift and the agreement as part of `train`."""
+    """Return the passes of the stages that have any, with the curvature and the drift as part of `train`."""
     passes: Counter[str] = Counter()
     for stage, work in round_plan.work.items():
         passes["train" if stage in MEASUREMENT_STAGES else stage] += work.passes

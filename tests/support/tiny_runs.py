@@ -230,11 +230,12 @@ def make_three_weights_run(
 ) -> Run:
     """Build a run that trains `ThreeWeights` to generate red images."""
     prompts = [Prompt(text=text) for text in config.prompts.source]
+    weight = config.rewards[0].weight if config.rewards else 1.0
     return Run(
         config=config,
         policy=policy or ThreeWeights(),
         algorithm=algorithm or build_algorithm(config),
-        rewards=[WeightedReward(reward=FunctionReward(reward, "redness"))],
+        rewards=[WeightedReward(reward=FunctionReward(reward, "redness"), weight=weight)],
         held_out_rewards=[WeightedReward(reward=reward) for reward in held_out_rewards],
         prompts=prompts,
         held_out=prompts,

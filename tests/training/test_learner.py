@@ -8,13 +8,13 @@ import pytest
 import torch
 
 import raftdiff
-from support.tiny_runs import make_pipeline_run, make_tiny_config
+from support.tiny_runs import ADAPTER_FILE, make_pipeline_run, make_tiny_config
 
 pytestmark = pytest.mark.integration
 
 DEFAULT_RECIPE = {
     "algorithm": {"options": {"baseline": True}},
-    "training": {"learning_rate": "auto", "steps": None},
+    "training": {"learning_rate": "auto", "steps": None, "batch_size": 1},
     "rounds": 3,
 }
 
@@ -68,3 +68,25 @@ def test_schedule_that_has_ended_takes_no_further_round(tmp_path):
         take_round(run, learner)
     with pytest.raises(raftdiff.ConfigError, match="training.schedule"):
         take_round(run, learner)
+
+
+@pytest.mark.parametrize(
+    ("settings", "name"),
+    [
+        ({"adapter": {"alpha": 8}}, "adapter.alpha is 2.0 in the file and 8.0 here"),
+        ({"adapter": {"rank_stabilized": True}}, "adapter.rank_stabilized"),
+        ({"training": {"optimizer": "adamw"}}, "training.optimizer"),
+    ],
+)
+def test_state_of_other_settings_is_rejected(tmp_path, settings, name):
+    start(tmp_path)[1].save(tmp_path / "learner.safetensors")
+    with pytest.raises(raftdiff.WeightsError, match=name):
+        start(tmp_path, **settings)[1].load(tmp_path / "learner.safetensors")
+
+
+@pytest.mark.parametrize(("name", "content"), [("", "a folder"), (ADAPTER_FILE, "an exported LoRA")])
+def test_exported_lora_is_no_state(tmp_path, name, content):
+    run, learner = start(tmp_path)
+    run.policy.export(tmp_path / "lora")
+    with pytest.raises(raftdiff.WeightsError, match=rf"is {content}.*adapter\.init_from"):
+        learner.load(tmp_path / "lora" / name)

@@ -35,14 +35,8 @@ def test_scale_settles_at_a_steady_agreement_within_its_bounds(agreement, scale)
 
 
 def test_scale_shrinks_if_the_agreement_is_noise():
-    runs = np.random.default_rng(0).standard_normal((200, 24))
+    runs = np.random.default_rng(0).standard_normal((200, 48))  # the rounds of a default run
     assert median(follow(agreements).get_scale(FULL_ROUND) for agreements in runs) < 0.2
-
-
-def test_round_without_new_pairs_shrinks_the_step_and_reports_no_agreement():
-    metrics = follow([math.nan]).summarize(FULL_ROUND)
-    assert metrics["step_scale"] == pytest.approx(math.exp(-0.25))
-    assert "agreement" not in metrics
 
 
 @pytest.mark.parametrize(("num_pairs", "drift"), [(1, 0.1 / 16), (8, 0.05), (16, 0.1), (64, 0.1)])
@@ -138,3 +132,14 @@ def test_short_round_does_not_lower_the_drift_of_the_next(modality):
     take_round(controller, 45.0, num_steps=2)  # few steps cancel each other less
     take_round(controller, 30.0, num_steps=16)
     assert controller.drift == pytest.approx(0.1, rel=0.15)
+
+
+def test_new_target_scales_the_restored_rate_beyond_its_bound():
+    def make_step_size(target_drift: float) -> StepSize:
+        return StepSize(TrainingConfig(target_drift=target_drift), "text", rounds=4)
+
+    saved = make_step_size(0.1)
+    take_round(saved.controller, 30.0)
+    resumed = make_step_size(0.4)
+    resumed.load_state(saved.state())
+    assert resumed.controller.get_learning_rate(32) == pytest.approx(2 * saved.controller.get_learning_rate(32))

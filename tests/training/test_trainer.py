@@ -20,6 +20,7 @@ from raftdiff.training.round_size import compute_round_size
 from raftdiff.training.trainer import _get_batch_indices
 from support.algorithms import make_learner, make_raft
 from support.rounding import assert_same
+from support.tiny_runs import make_three_weights_run, make_tiny_config
 
 
 class LinearPolicy(Policy):
@@ -368,3 +369,22 @@ def test_step_depends_only_on_seed_round_and_index():
     third = LinearPolicy(noisy=True)
     make_trainer(third, batch_size=3, steps=2).train(SEVEN, round=6)
     assert not torch.equal(first.weight, third.weight)
+
+
+def test_balanced_steps_take_turns_in_the_bands_with_gradients_of_one_norm(tmp_path, monkeypatch):
+    run = make_three_weights_run(make_tiny_config(tmp_path, training={"timesteps": "balanced", "steps": 6}))
+    learner = make_learner(run.policy, run.algorithm, run.config.training, seed=0)
+    policy = learner.policy
+    compute_loss = policy.per_sample_loss
+    bands = []
+    norms = []
+
+    def fall_with_the_noise(samples, noise):
+        bands.append(set((4 * noise.quantile_B).long().tolist()))
+        return 100 * 1e-6**noise.quantile_B * compute_loss(samples, noise)
+
+    monkeypatch.setattr(policy, "per_sample_loss", fall_with_the_noise)
+    learner.trainer.optimizer.register_step_pre_hook(lambda *_: norms.append(float(policy.color.grad.norm())))
+    learner.train([Example(sample=sample) for sample in policy.sample([Prompt(text="a fox")] * 4, range(4))], round=1)
+    assert bands == [{0}, {1}, {2}, {3}, {0}, {1}]
+    assert norms == pytest.approx([1.0] * 6, rel=1e-4)

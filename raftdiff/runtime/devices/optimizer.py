@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch.distributed.tensor import DTensor
 
+from raftdiff.config.recipes import DEFAULTS
 from raftdiff.config.schema import TrainingConfig
 from raftdiff.core.commands import format_pip_install
 from raftdiff.core.errors import ConfigError, MissingExtraError, WeightsError
@@ -36,9 +37,11 @@ def build_optimizer(groups: Sequence[Sequence[torch.nn.Parameter]], config: Trai
         MissingExtraError: the package of the optimizer is not installed.
         ConfigError: the parameters are sharded, and the optimizer does not support that.
     """
-    name = config.optimizer
+    name = config.optimizer or DEFAULTS["training.optimizer"]
     param_groups = [{"params": group} for group in groups]
     settings: dict[str, Any] = {"lr": get_initial_learning_rate(config), "weight_decay": config.weight_decay}
+    if name == "kfac":  # only holds the parameters for the loss scaler; `NaturalGradientTrainer` moves them
+        return torch.optim.SGD(param_groups, lr=0.0)
     if name == "adamw":
         return torch.optim.AdamW(param_groups, betas=config.betas, **settings)
     is_sharded = any(isinstance(parameter, DTensor) for parameter in chain.from_iterable(groups))

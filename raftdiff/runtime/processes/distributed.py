@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TypeVar
+from typing import TypeVar, cast
 
 import torch
 from accelerate import Accelerator
@@ -103,14 +103,17 @@ def all_reduce_gradients(accelerator: Accelerator, parameters: Sequence[torch.nn
         if parameter.grad is None:
             parameter.grad = torch.zeros_like(parameter)
     # FSDP2 has already summed the gradients of sharded parameters.
-    replicated = [parameter for parameter in parameters if not isinstance(parameter, DTensor)]
-    if accelerator.num_processes == 1 or not replicated:
+    gradients = [parameter.grad for parameter in parameters if not isinstance(parameter, DTensor)]
+    all_reduce_tensors(accelerator, cast(list[torch.Tensor], gradients))
+
+
+def all_reduce_tensors(accelerator: Accelerator, tensors: Sequence[torch.Tensor]) -> None:
+    """Sum tensors over all processes in place, in one all-reduce. All of them must call this."""
+    if accelerator.num_processes == 1 or not tensors:
         return
-    flat = torch.cat([parameter.grad.flatten() for parameter in replicated])  # type: ignore[union-attr]
-    flat = accelerator.reduce(flat, "sum")
-    gradients = flat.split([parameter.numel() for parameter in replicated])
-    for parameter, gradient in zip(replicated, gradients, strict=True):
-        parameter.grad = gradient.view_as(parameter)
+    flat = accelerator.reduce(torch.cat([tensor.flatten() for tensor in tensors]), "sum")
+    for tensor, total in zip(tensors, flat.split([tensor.numel() for tensor in tensors]), strict=True):
+        tensor.copy_(total.view_as(tensor))
 
 
 def check_shared_folder(accelerator: Accelerator, folder: Path) -> None:

@@ -1,0 +1,250 @@
+"""How fast does a public model of CIFAR-10 learn to draw one class, side by side with an older version?
+
+Each run is `raftdiff demo photos` with another class, in a process of its own with one thread, and resumes from its
+folder in `--output`. Its curve is SigLIP's score on the fresh images of each round, and on 32 held-out seeds at the
+end. Times are CPU time without evaluations. A ViT that no run trains on also classifies the last images.
+
+    python -m benchmarks.photos --classes car ship --seeds 0 1 --images 256 --against 0.7.0
+    python -m benchmarks.photos --classes car --methods random --images 384
+    python -m benchmarks.photos --classes car ship horse --quick --set training.epochs=2
+
+`--quick` judges a single step in about half a minute for each class. See `benchmarks.held_out_gain`.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import subprocess
+import sys
+from argparse import Namespace
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cache
+from itertools import accumulate, product
+from pathlib import Path
+from typing import Any
+
+import matplotlib.pyplot as plt
+import numpy as np
+import torch
+import yaml
+from torchvision.utils import save_image
+from transformers import AutoImageProcessor, AutoModelForImageClassification
+
+from raftdiff.config.comparison import merge_settings
+from raftdiff.core.types import Sample
+from raftdiff.reward_models.content.classes import ZeroShotReward
+from raftdiff.storage.samples import open_evaluation_store
+from raftdiff.workflows.report import rewrite_report
+
+from . import held_out_gain, timed_run
+from .common import apply_assignments, build_parser, print_table
+from .time_to_gain import OLD_COMMITS, REPOSITORY, install_old_version, read_settings
+
+ROUND_IMAGES = 32
+SIGLIP = "google/siglip-base-patch16-224"
+VIT = "google/vit-base-patch16-224"
+IMAGENET_IDS = {  # the nearest classes of ImageNet, which has antelopes for deer
+    "airplane": [404, 895, 908],
+    "car": [407, 436, 468, 511, 609, 627, 656, 661, 751, 817],
+    "bird": [*range(7, 25), *range(80, 101), *range(127, 147)],
+    "cat": list(range(281, 288)),
+    "deer": [351, 352, 353],
+    "dog": list(range(151, 269)),
+    "frog": [30, 31, 32],
+    "horse": [339, 603],
+    "ship": [403, 472, 484, 510, 554, 576, 625, 628, 724, 780, 814, 833, 871, 913, 914],
+    "truck": [555, 569, 675, 717, 734, 864, 867],
+}
+PROMPTS = {name: f"a photo of {'an' if name == 'airplane' else 'a'} {name}" for name in IMAGENET_IDS}
+METHODS: dict[str, dict[str, Any]] = {
+    "raft": {},
+    "rest": {"algorithm": "rest"},
+    "dpo": {"algorithm": "dpo"},
+    "random": {"algorithm": {"options": {"selection": "random"}}},
+}
+COLUMNS = ["run", "images", "minutes", "score", "gain", "SigLIP", "ViT", "largest class", "RGB", "contrast", "verdict"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Outcome:
+    """A finished run. Its lists have an entry for the base model, and one after each round."""
+
+    name: str
+    class_name: str
+    images: list[int]
+    minutes: list[float]
+    scores: list[float]
+    gain: str
+    verdict: str
+    base_samples: list[Sample]
+    samples: list[Sample]
+
+
+def describe_run(class_name: str, num_images: int) -> dict[str, Any]:
+    """Return the settings of the demo for a class. Only its last round is evaluated, and only by SigLIP."""
+    rounds = math.ceil(num_images / ROUND_IMAGES)
+    changes = {
+        "rounds": rounds,
+        "prompts": {"source": [PROMPTS[class_name]]},
+        "evaluation": {"every": rounds, "held_out_rewards": [], "max_final_seeds": 0},
+    }
+    return merge_settings(read_settings("photos", REPOSITORY), changes)
+
+
+def measure(version: str, method: str, class_name: str, seed: int, args: Namespace) -> Outcome:
+    """Run or resume one run."""
+    output = Path(args.output).absolute() / "photos"
+    is_current = version == "current"
+    name = "-".join([version, method, class_name, *(args.set if is_current else []), str(seed)]).replace("=", "-")
+    settings = describe_run(class_name, args.images if is_current else args.against_images)
+    settings = merge_settings(settings, METHODS[method], {"name": name, "output": str(output), "seed": seed})
+    folder = output / name
+    if not (folder / "lora").exists():
+        output.mkdir(parents=True, exist_ok=True)
+        file = output / f"{name}.yaml"
+        file.write_text(yaml.safe_dump(apply_assignments(settings, args.set if is_current else [])), encoding="utf-8")
+        root = REPOSITORY if is_current else install_old_version(version, output)
+        environment = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(root)}
+        subprocess.run([sys.executable, "-P", timed_run.__file__, file], env=environment, check=True)
+    return read_outcome(folder, class_name)
+
+
+def read_outcome(folder: Path, class_name: str) -> Outcome:
+    """Read the curve of a run, and the held-out images of its base model and its last round."""
+    result = rewrite_report(folder)
+    seconds = timed_run.read_round_seconds(folder)
+    images, minutes, scores = [], [], []
+    num_images = 0
+    elapsed = accumulate((seconds[report.round] / 60 for report in result.reports[1:]), initial=0.0)
+    for report in result.reports[1:]:
+        minutes_before = next(elapsed)
+        if not report.phase.improve:  # its images are those of the model before it
+            images.append(num_images)
+            minutes.append(minutes_before)
+            scores.append(report.rewards["siglip"])
+            num_images += report.requested
+    evaluation = result.reports[-1].evaluations[0]
+    gain = evaluation.gains["siglip"]
+    store = open_evaluation_store(folder, guidance_scale=1.0)
+    return Outcome(
+        name=folder.name,
+        class_name=class_name,
+        images=[*images, num_images],
+        minutes=[*minutes, next(elapsed)],
+        scores=[*scores, evaluation.metrics["siglip"].mean],
+        gain=f"{gain.mean:+.1f} ({gain.low:+.1f} to {gain.high:+.1f})",
+        verdict=result.verdict.kind,
+        base_samples=list(store.read_samples(0)),
+        samples=list(store.read_samples(result.reports[-1].round)),
+    )
+
+
+@cache
+def load_classifiers() -> tuple[ZeroShotReward, Any, Any]:
+    """Load SigLIP with the ten classes, the ViT and its image processor."""
+    siglip = ZeroShotReward(model=SIGLIP, classes=list(PROMPTS.values()))
+    return siglip, AutoModelForImageClassification.from_pretrained(VIT), AutoImageProcessor.from_pretrained(VIT)
+
+
+@torch.no_grad()
+def count_classes(samples: Sequence[Sample]) -> tuple[dict[str, int], dict[str, int]]:
+    """Count the images of each class, by SigLIP and by the ViT."""
+    siglip, vit, processor = load_classifiers()
+    imagenet_BI = vit(**processor([sample.image for sample in samples], return_tensors="pt")).logits.softmax(1)
+    vit_BC = torch.stack([imagenet_BI[:, ids].sum(1) for ids in IMAGENET_IDS.values()], dim=1)
+    siglip_counts, vit_counts = (
+        dict(zip(PROMPTS, prob_BC.argmax(1).bincount(minlength=len(PROMPTS)).tolist(), strict=True))
+        for prob_BC in (siglip.classify(samples), vit_BC)
+    )
+    return siglip_counts, vit_counts
+
+
+def stack_images(samples: Sequence[Sample]) -> torch.Tensor:
+    """Return the images, float32 [B, 3, H, W] in [0, 255]."""
+    return torch.stack([sample.image for sample in samples if sample.image is not None]).float()
+
+
+def summarize(outcome: Outcome) -> list[str]:
+    """Return the cells of `COLUMNS`. Colors and contrast are changes from the base model's images of the same seeds."""
+    siglip, vit = count_classes(outcome.samples)
+    largest = max(siglip, key=siglip.__getitem__)
+    before, after = stack_images(outcome.base_samples), stack_images(outcome.samples)
+    return [
+        outcome.name,
+        str(outcome.images[-1]),
+        f"{outcome.minutes[-1]:.1f}",
+        f"{outcome.scores[-1]:.1f}",
+        outcome.gain,
+        str(siglip[outcome.class_name]),
+        str(vit[outcome.class_name]),
+        f"{siglip[largest]} {largest}",
+        " ".join(f"{change:+.0f}" for change in (after - before).mean((0, 2, 3))),
+        f"{after.std((2, 3)).mean() / before.std((2, 3)).mean():.0%}",
+        outcome.verdict,
+    ]
+
+
+def find_minutes_to_score(outcome: Outcome, score: float) -> float:
+    """Return the time at which a run first reached a score, interpolated between its rounds, or inf."""
+    for index, reached in enumerate(outcome.scores):
+        if reached >= score:
+            span = slice(max(0, index - 1), index + 1)
+            return float(np.interp(score, outcome.scores[span], outcome.minutes[span]))
+    return math.inf
+
+
+def plot(outcomes: Sequence[Outcome], path: Path) -> None:
+    """Plot the score against images and against CPU time, with a row for each class."""
+    classes = list(dict.fromkeys(outcome.class_name for outcome in outcomes))
+    size = (10, 3 * len(classes))
+    figure, axes = plt.subplots(len(classes), 2, figsize=size, sharey="row", squeeze=False, layout="constrained")
+    for outcome in outcomes:
+        by_images, by_time = axes[classes.index(outcome.class_name)]
+        style = "-" if outcome.name.startswith("current") else "--"
+        by_images.plot(outcome.images, outcome.scores, style, label=outcome.name)
+        by_time.plot(outcome.minutes, outcome.scores, style)
+        by_images.set(xlabel="images", ylabel=f"SigLIP, {outcome.class_name}")
+        by_time.set(xlabel="CPU minutes")
+        by_images.legend(fontsize="small")
+    figure.savefig(path, dpi=90)
+
+
+def main() -> None:
+    parser = build_parser(__doc__ or "", seeds=[0], images=256, against_images=384)
+    parser.add_argument("--classes", nargs="+", choices=list(PROMPTS), default=["car", "ship", "bird"])
+    parser.add_argument("--methods", nargs="+", choices=list(METHODS), default=["raft"])
+    parser.add_argument("--against", choices=list(OLD_COMMITS), help="also run this version, and compare with it")
+    parser.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE", help="settings instead of the defaults")
+    parser.add_argument("--quick", action="store_true", help="judge one step on held-out images instead of training")
+    args = parser.parse_args()
+    output = Path(args.output).absolute() / "photos"
+    if args.quick:
+        settings = apply_assignments(describe_run(args.classes[0], ROUND_IMAGES), args.set)
+        held_out_gain.print_gains(settings, PROMPTS, args.classes, args.seeds, output)
+        return
+
+    outcomes = []
+    ratios = []
+    for class_name, method, seed in product(args.classes, args.methods, args.seeds):
+        outcome = measure("current", method, class_name, seed, args)
+        outcomes.append(outcome)
+        if args.against:
+            old = measure(args.against, method, class_name, seed, args)
+            outcomes.append(old)
+            minutes = find_minutes_to_score(outcome, old.scores[-1])
+            ratios.append([outcome.name, f"{old.scores[-1]:.1f}", f"{minutes:.1f}", f"{minutes / old.minutes[-1]:.2f}"])
+    print_table("\nThe last round on 32 held-out seeds", COLUMNS, [summarize(outcome) for outcome in outcomes])
+    if ratios:
+        columns = ["run", "score", "minutes", "ratio"]
+        print_table(f"\nCPU time until the last score of {args.against}, and over its time", columns, ratios)
+    plot(outcomes, output / "curves.png")
+    for outcome in outcomes:
+        images = stack_images([*outcome.base_samples, *outcome.samples]) / 255
+        save_image(images, output / f"{outcome.name}.png", nrow=16, padding=1, pad_value=1)
+    print(f"\nThe curves are in {output / 'curves.png'}, and the images of each run beside it, below the base model's")
+
+
+if __name__ == "__main__":
+    main()

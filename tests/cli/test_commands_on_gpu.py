@@ -184,6 +184,13 @@ def test_quantized_model_trains_and_samples(name: str, quantization: str, offloa
     call_on_gpu("sample", "--lora", run, *options)
 
 
+def test_natural_gradient_trains_a_quantized_model(save_model, tmp_path: Path):
+    model = {"path": save_model("flux"), "quantization": "nf4", "offload": "stages", "gradient_checkpointing": True}
+    training = {"optimizer": "kfac", "learning_rate": "auto"}
+    call_on_gpu("train", write_config(tmp_path, IMAGE_RUN, model=model, training=training))
+    assert_run_trained(tmp_path / "run")
+
+
 def test_sample_keeps_best_candidate(save_model, tmp_path: Path):
     options = ["--best-of", 2, "--reward", "clip", "--option", "clip.model=shapes"]
     sample_image(tmp_path, "--model", save_model("sd"), *options)

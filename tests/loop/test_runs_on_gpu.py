@@ -127,6 +127,29 @@ def test_optimizer_trains(optimizer: str, learning_rate: float, precision: str, 
     )
 
 
+NATURAL_STEP = {"optimizer": "kfac", "learning_rate": "auto", "steps": 4}
+
+
+@pytest.mark.parametrize(
+    ("placement", "precision"), [("cuda", "fp16"), ("cuda", "bf16"), ("diffusers-offload", "fp32")]
+)
+def test_natural_gradient_resumes_and_continues_from_a_lora(placement: str, precision: str, tmp_path: Path):
+    def train(**settings: Any) -> Result:
+        pipeline = load_pipeline(placement).to(dtype=DTYPES[precision])
+        settings |= {"training": NATURAL_STEP | {"precision": precision}, "model": {"gradient_checkpointing": True}}
+        return align_briefly(pipeline, tmp_path, **settings)
+
+    train(name="run")
+    resumed = train(name="run", rounds=2, resume=True)
+    continued = train(adapter={"init_from": str(resumed.lora_path)})
+
+    for result in (resumed, continued):
+        assert_trained(result)
+        metrics = result.reports[-1].training
+        target = result.config.training.target_drift * metrics["step_scale"] ** 2
+        assert metrics["drift"] == pytest.approx(target, rel=0.5)
+
+
 # -- resuming ----------------------------------------------------------------------------------------------------------
 
 

@@ -201,6 +201,13 @@ class Plan:
         return sum(work.steps for work in self.stages.values())
 
     @property
+    def num_updates(self) -> int:
+        """Number of times that the weights change. With K-FAC, the steps of a round add up to one update."""
+        if self.config.training.optimizer == "kfac":
+            return sum("train" in plan.work for plan in self.rounds)
+        return self.optimizer_steps
+
+    @property
     def seconds(self) -> dict[str, float]:
         """The estimated duration of each stage. NaN if it is not known."""
         return {stage: self._estimate_seconds(stage, work) for stage, work in self.stages.items()}

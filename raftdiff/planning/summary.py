@@ -55,7 +55,7 @@ def describe_plan(plan: Plan) -> list[str]:
 
 
 def _list_work(plan: Plan) -> list[str]:
-    updates = _format_updates(plan.optimizer_steps)
+    updates = _format_updates(plan.num_updates)
     if "sample" not in plan.stages:
         return [updates]
     num_samples = sum(round_plan.report.requested for round_plan in plan.rounds if "sample" in round_plan.work)
@@ -110,7 +110,7 @@ def list_warnings(plan: Plan) -> list[str]:
         )
     min_updates = MIN_UPDATES_WITH_DRIFT if plan.config.training.follows_drift else MIN_UPDATES
     if plan.optimizer_steps < min_updates:
-        updates = _format_updates(plan.optimizer_steps)
+        updates = _format_updates(plan.num_updates)
         warnings.append(
             f"the model changes little in {updates}: raise rounds, prompts.per_round or training.epochs, or lower "
             "training.batch_size"

@@ -6,6 +6,7 @@ moves B along the preconditioned sum. As in TRPO (arXiv 1502.05477), a line sear
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -32,6 +33,8 @@ from .colors import compute_kept_fractions, match_colors, stress_colors
 from .kfac import Kfac, find_lora_sites
 from .round_size import RoundSize
 from .trainer import Trainer, is_finite, make_generator
+
+logger = logging.getLogger(__name__)
 
 NUM_FISHER_ROWS = 8  # in one update of the Fisher matrix
 NUM_FIRST_FISHER_UPDATES = 4  # before the first step. Later rounds have one
@@ -176,12 +179,14 @@ class NaturalGradientTrainer(Trainer):
             The length of the step in the Fisher norm. It is 0 if no batch had a gradient.
         """
         direction = self.kfac.precondition(self._gradient)
-        norm = math.sqrt(_dot(direction, self._gradient))
-        if not norm:
-            return 0.0
-        for value, total in zip(direction, self._gradient, strict=True):
-            value.div_(-norm)
+        squared_norm = float(_dot(direction, self._gradient))
+        for total in self._gradient:
             total.zero_()
+        if not 0 < squared_norm < math.inf:
+            logger.warning("the round takes no step, because its gradient is zero or not finite")
+            return 0.0
+        for value in direction:
+            value.div_(-math.sqrt(squared_norm))
         if measure_drift is None:
             length = scale * get_initial_learning_rate(self.config)
             self._move(direction, length)

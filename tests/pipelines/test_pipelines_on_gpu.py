@@ -388,7 +388,7 @@ def test_oom_shrinks_batches_with_same_result(tmp_path: Path, caplog):
             "model": {"height": 32, "width": 32},
             "sampling": {"samples_per_prompt": 16, "batch_size": 16, "num_inference_steps": 1},
             "training": {"batch_size": 16, "precision": "fp32"},
-            "algorithm": {"name": "raft", "options": {"baseline": False, "keep": 16, "keep_ties": True}},
+            "algorithm": {"name": "raft", "options": {"selection": "random", "baseline": False, "keep": 16}},
         }
         return align_briefly(pipeline, tmp_path, PROMPTS[:1], **settings), last_batch_size
 

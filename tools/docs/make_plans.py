@@ -76,7 +76,7 @@ def presets_table(results: dict[str, Any]) -> str:
             f"`{name}`",
             f"{simulated['gpu_gb']:.0f} GB",
             f"{simulated['host_gb']:.0f} GB",
-            f"{plans[GPUS[0]].optimizer_steps:,}",
+            f"{plans[GPUS[0]].num_updates:,}",
         ]
         for gpu, plan in plans.items():
             fits = GPUS.index(gpu) >= GPUS.index(simulated["smallest_gpu"])

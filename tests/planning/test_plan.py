@@ -431,13 +431,13 @@ def test_command_prints_summary_first(monkeypatch, tmp_path):
     shown = run_cli("plan", file, "--gpu", "rtx3090").out
     first, source, *others = shown.splitlines()
     assert re.fullmatch(
-        r"On an RTX 3090: about [\d.]+ h, \d+ GB of 24, [\d.]+ GB of RAM, \d+ GB of disk, 11,176 images, 8 updates\.",
+        r"On an RTX 3090: about [\d.]+ h, \d+ GB of 24, [\d.]+ GB of RAM, \d+ GB of disk, 11,176 images, 4 updates\.",
         first,
     )
     assert source.startswith("time, memory and disk: computed from the architecture of the model and the data sheet")
     warned = [line.removeprefix("warning: ").split(":")[0] for line in others if line.startswith("warning: ")]
     assert warned == [
-        "the model changes little in 8 updates",
+        "the model changes little in 4 updates",
         "evaluations take 61% of all passes",
         "each round takes all 1,397 prompts, so 2,794 images",
     ]

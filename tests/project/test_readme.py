@@ -31,17 +31,6 @@ def test_accelerate_passes_options_of_readme_to_raftdiff():
     assert config.name == "sdxl-launched"
 
 
-def test_times_in_readme_are_those_of_the_generated_table():
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    rows = re.findall(r"`([\w-]+)` \| \d+ GB \| (.+) on an (.+) \|", readme)
-    lines = (ROOT / "docs" / "gpu.md").read_text(encoding="utf-8").splitlines()
-    header = next(line for line in lines if line.startswith("| Preset |")).split(" | ")
-    assert len(rows) == 8
-    for preset, time, gpu in rows:
-        cells = next(line for line in lines if line.startswith(f"| `{preset}` |")).split(" | ")
-        assert cells[header.index(gpu)] == time
-
-
 def test_python_example_has_the_recipe_of_the_preset():
     (code,) = re.findall(r"```python\n([^`]*)```", (ROOT / "README.md").read_text(encoding="utf-8"))
     call = next(node for node in ast.walk(ast.parse(code)) if isinstance(node, ast.Call) and len(node.keywords) > 1)

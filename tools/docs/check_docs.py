@@ -8,6 +8,8 @@ In README.md, CONTRIBUTING.md, CHANGELOG.md, docs/*.md and benchmarks/*.md:
 - the commands in ```bash blocks work one after the other: tools/docs/try_commands.py runs them;
 - ```yaml blocks whose first line is `# NAME.yaml` are valid run configurations;
 - pages that code and presets name exist, and so do their headings;
+- the headings of benchmarks/log.md that comments and pages cite exist;
+- the times in README.md are those of docs/gpu.md;
 - mkdocs.yml names every page;
 - docs/reference.md has the settings that tools/docs/make_configuration.py writes, docs/gpu.md the tables of
   tools/docs/make_plans.py, and docs/results.md those of tools/docs/make_public_models.py.
@@ -49,6 +51,9 @@ _COMMAND = re.compile(
 _OPTION = re.compile(r"(?<=\s)--[a-z][\w.-]*")
 _MAKE = re.compile(r"(?:^|[;&|(]|\$ )\s*make +(?P<target>[a-z][\w-]*)", re.MULTILINE)
 _SCRIPT = re.compile(r"\bpython3? +(?P<file>[\w./-]+\.py)\b")
+# The file's name, then quoted headings. A comment can continue on the next line before each of them.
+_LOG_CITATION = re.compile(r'\blog\.md`?((?:[,(\s#]+"[^"]+")+)')
+_PRESET_TIME = re.compile(r"`(?P<preset>[\w-]+)` \| \d+ GB \| (?P<time>.+) on an (?P<gpu>.+) \|")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -231,6 +236,36 @@ def check_references() -> Iterator[str]:
                         yield f"{file.relative_to(ROOT)}:{number}: there is no {name}{anchor and '#'}{anchor}"
 
 
+def check_log_citations() -> Iterator[str]:
+    """Which comments and pages cite a heading that benchmarks/log.md does not have."""
+    log = (ROOT / "benchmarks" / "log.md").read_text(encoding="utf-8")
+    headings = re.findall(r"^#+ (.+)$", log, re.MULTILINE)
+    files = [*ROOT.glob("*.md"), *(path for folder in FOLDERS for path in (ROOT / folder).rglob("*"))]
+    for file in (path for path in files if path.suffix in (".py", ".md", ".yaml")):
+        text = file.read_text(encoding="utf-8")
+        for citation in _LOG_CITATION.finditer(text):
+            number = text.count("\n", 0, citation.start()) + 1
+            unwrapped = re.sub(r"\s*\n[\s#]*", " ", citation[1])
+            for heading in re.findall(r'"([^"]+)"', unwrapped):
+                if heading not in headings:
+                    yield f"{file.relative_to(ROOT)}:{number}: benchmarks/log.md has no heading {heading!r}"
+
+
+def check_readme_times() -> Iterator[str]:
+    """Which times of presets in README.md differ from the generated table in docs/gpu.md."""
+    table = [line.split(" | ") for _, line in read_page(ROOT / "docs" / "gpu.md").prose]
+    header = next(cells for cells in table if cells[0] == "| Preset")
+    readme = read_page(ROOT / "README.md")
+    claims = {number: match for number, line in readme.prose if (match := _PRESET_TIME.search(line))}
+    if not claims:
+        yield "README.md:1: there is no table with the times of the presets"
+    for number, claim in claims.items():
+        cells = next((cells for cells in table if cells[0] == f"| `{claim['preset']}`"), [])
+        planned = dict(zip(header, cells, strict=False)).get(claim["gpu"], "no time")
+        if planned != claim["time"]:
+            yield f"README.md:{number}: docs/gpu.md has {planned} for {claim['preset']} on an {claim['gpu']}"
+
+
 def check_navigation() -> Iterator[str]:
     """Which pages cannot be found on the site."""
     named = re.findall(r": ([\w/-]+\.(?:md|ipynb))$", (ROOT / "mkdocs.yml").read_text(encoding="utf-8"), re.MULTILINE)
@@ -265,9 +300,10 @@ def main() -> int:
             for line, message in sorted([*check_page(page), *tried]):
                 print(f"{name}:{line}: {message}")
                 wrong += 1
-    for message in (*check_references(), *check_navigation(), *check_generated()):
-        print(message)
-        wrong += 1
+    for check in (check_references, check_log_citations, check_readme_times, check_navigation, check_generated):
+        for message in check():
+            print(message)
+            wrong += 1
     ways = ", ".join(f"{number} {way}" for way, number in sorted(reader.tried.items()))
     print(f"{len(pages)} pages checked, {wrong or 'nothing'} wrong; commands: {ways}")
     return 1 if wrong else 0

@@ -177,7 +177,7 @@ def test_unknown_action_is_rejected(tab):
 
 
 @pytest.mark.parametrize("wins", [True, False])
-def test_keep_improving_says_what_it_changed(tab, wins):
+def test_keep_improving_reports_what_it_changed(tab, wins):
     """The reward goes by the round that is scored: round 1 beats the base model, and round 2 wins or loses."""
     sign = 1 if wins else -1
     display = RecordingDisplay()

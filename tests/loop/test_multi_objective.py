@@ -105,7 +105,7 @@ def test_pareto_selection_trains_on_per_prompt_front(tmp_path):
             assert (sample_id in selected) == (not dominated)
 
 
-def test_report_says_that_a_penalty_falls(tmp_path):
+def test_report_shows_that_a_penalty_falls(tmp_path):
     rewards = [{"name": "redness", "weight": -1}, {"name": "greenness"}]
     config = make_tiny_config(tmp_path, rewards=rewards, evaluation={"seeds_per_prompt": 4})
     result = run_to_end(config)

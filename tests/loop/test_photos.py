@@ -295,7 +295,7 @@ def test_change_without_trigger_is_reported(subject):
 
 @pytest.mark.integration
 @pytest.mark.parametrize(("fraction", "words"), [(0.9, "change 90% as much"), (0.1, "change only 10% as much")])
-def test_verdict_says_how_much_prompts_without_trigger_change(subject, fraction, words):
+def test_verdict_reports_how_much_prompts_without_trigger_change(subject, fraction, words):
     base, report = subject.reports
     [evaluation] = report.evaluations
     change = replace(evaluation.metrics[CHANGE_WITHOUT_TRIGGER], mean=fraction * evaluation.statistics[BASE_DISTANCE])

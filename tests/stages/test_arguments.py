@@ -147,11 +147,11 @@ def test_align_passes_a_path_to_its_reward_and_takes_a_single_held_out_reward(tm
         {"prompts": ["a cat"], "held_out": "a red circle"},
     ],
 )
-def test_align_says_that_a_single_prompt_goes_into_a_list(tmp_path, arguments):
+def test_error_for_a_single_prompt_suggests_a_list(tmp_path, arguments):
     with pytest.raises(raftdiff.DataError, match="a single prompt goes into a list"):
         raftdiff.align("shapes", reward=redness, output=tmp_path, rounds=1, **arguments)
 
 
-def test_align_says_to_list_a_repeated_prompt_once(tmp_path):
+def test_error_for_a_repeated_prompt_suggests_listing_it_once(tmp_path):
     with pytest.raises(raftdiff.DataError, match="list it once"):
         raftdiff.align("shapes", ["a red circle"] * 64, redness, output=tmp_path)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -10,14 +9,13 @@ from peft.tuners.tuners_utils import BaseTunerLayer
 
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import AdaptedSampler
-from raftdiff.core.types import Prompt, Sample
 from raftdiff.runtime.devices.memory import list_modules
 
 from .lora.lora import lora_enabled
-from .sampler import PipelineSampler
+from .sampler import PipelineSampler, SamplerWrapper
 
 
-class LoraSampler(AdaptedSampler):
+class LoraSampler(SamplerWrapper, AdaptedSampler):
     """A sampler whose reference is its pipeline with all LoRAs disabled. Nothing can be trained.
 
     Args:
@@ -29,22 +27,6 @@ class LoraSampler(AdaptedSampler):
         self.modality = sampler.modality
         self.denoiser = sampler.denoiser
         self.guidance_scale = sampler.guidance_scale
-
-    def sample(self, prompts: Sequence[Prompt], seeds: Sequence[int], **options: Any) -> list[Sample]:
-        """See `Sampler.sample`."""
-        return self.sampler.sample(prompts, seeds, **options)
-
-    def use_size(self, size: Sequence[int]) -> AbstractContextManager[None]:
-        """See `Sampler.use_size`."""
-        return self.sampler.use_size(size)
-
-    def encode(self, prompts: Sequence[Prompt]) -> None:
-        """See `Sampler.encode`."""
-        self.sampler.encode(prompts)
-
-    def length(self, prompt: Prompt) -> int:
-        """See `Sampler.length`."""
-        return self.sampler.length(prompt)
 
     def reference(self) -> AbstractContextManager[None]:
         """Disable the LoRAs of all components inside the context. See `AdaptedSampler.reference`."""

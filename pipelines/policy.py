@@ -32,7 +32,7 @@ from .lora.kohya import COMFYUI_DTYPE
 from .lora.lora import Lora, check_state, list_adapters, remove_adapters
 from .output_encoder import OutputEncoder
 from .quantization import get_quantized_format
-from .sampler import PipelineSampler
+from .sampler import PipelineSampler, SamplerWrapper
 from .verification import Verifier
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-class PipelinePolicy(Policy):
+class PipelinePolicy(SamplerWrapper, Policy):
     """A policy that trains an adapter on one module of its pipeline. This is what `raftdiff train` builds.
 
     It generates with `sampler`, and keeps its trained weights in `adapter`. Subclasses compute the losses.
@@ -49,7 +49,6 @@ class PipelinePolicy(Policy):
 
     sampler_class: ClassVar[type[PipelineSampler]]
     """The class of `sampler`, which also serves models without an adapter."""
-    sampler: PipelineSampler
     adapter: Adapter
     """The trained parameters: a LoRA, or all weights of a denoiser."""
     output_encoder: OutputEncoder
@@ -86,32 +85,9 @@ class PipelinePolicy(Policy):
 
     # -- the sampler ----------------------------------------------------------------------------------------------
 
-    def sample(
-        self,
-        prompts: Sequence[Prompt],
-        seeds: Sequence[int],
-        *,
-        guidance_scale: float | None = None,
-        noise_level: float | None = None,
-    ) -> list[Sample]:
-        """Generate with the adapter. See `Sampler.sample`."""
-        return self.sampler.sample(prompts, seeds, guidance_scale=guidance_scale, noise_level=noise_level)
-
     def sample_in_steps(self, prompts: Sequence[Prompt], seeds: Sequence[int], steps: int) -> list[Sample]:
         """Generate with the adapter. See `Sampler.sample_in_steps`."""
         return self.sampler.sample_in_steps(prompts, seeds, steps)
-
-    def use_size(self, size: Sequence[int]) -> AbstractContextManager[None]:
-        """See `Sampler.use_size`."""
-        return self.sampler.use_size(size)
-
-    def encode(self, prompts: Sequence[Prompt]) -> None:
-        """See `Sampler.encode`."""
-        self.sampler.encode(prompts)
-
-    def length(self, prompt: Prompt) -> int:
-        """See `Sampler.length`."""
-        return self.sampler.length(prompt)
 
     def other_modules(self) -> list[torch.nn.Module]:
         """See `Sampler.other_modules`."""

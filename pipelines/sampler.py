@@ -147,3 +147,32 @@ def warn_truncated(description: str, count: int, total: int, max_tokens: int) ->
             description,
             max_tokens,
         )
+
+
+class SamplerWrapper(Sampler):
+    """A base class for models that generate with a `PipelineSampler`, with whatever adapter its pipeline has."""
+
+    sampler: PipelineSampler
+
+    def sample(
+        self,
+        prompts: Sequence[Prompt],
+        seeds: Sequence[int],
+        *,
+        guidance_scale: float | None = None,
+        noise_level: float | None = None,
+    ) -> list[Sample]:
+        """See `Sampler.sample`."""
+        return self.sampler.sample(prompts, seeds, guidance_scale=guidance_scale, noise_level=noise_level)
+
+    def use_size(self, size: Sequence[int]) -> AbstractContextManager[None]:
+        """See `Sampler.use_size`."""
+        return self.sampler.use_size(size)
+
+    def encode(self, prompts: Sequence[Prompt]) -> None:
+        """See `Sampler.encode`."""
+        self.sampler.encode(prompts)
+
+    def length(self, prompt: Prompt) -> int:
+        """See `Sampler.length`."""
+        return self.sampler.length(prompt)

@@ -45,7 +45,7 @@ def freeze_surviving_objects() -> None:
 def temporary_plan_cache(tmp_path_factory) -> Iterator[None]:
     """Keep plans out of the user's cache. Setting XDG_CACHE_HOME would also hide the downloaded models."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raftdiff.planning.cache.get_cache_path", tmp_path_factory.mktemp("cache").joinpath)
+        patch.setattr("raftdiff.planning.cache.FOLDER", str(tmp_path_factory.mktemp("plans")))
         yield
 
 

@@ -31,6 +31,7 @@ from raftdiff.storage.files import write_file
 
 from .profile import ModelProfile, ProfileSettings
 
+FOLDER = "plans"  # in the user's cache
 MAX_ENTRIES = 200  # a profile takes about 0.2 MB
 SOURCE_PACKAGES = ("raftdiff", "raftdiff.pipelines", "raftdiff.reward_models", "diffusers", "transformers", "peft")
 """Packages that are compared file by file, because an editable install changes without a new version."""
@@ -149,7 +150,7 @@ def _hash_installed_code() -> str:
 
 def _get_entry_path(prefix: str, *inputs: object) -> Path:
     key = repr((_hash_installed_code(), inputs))
-    return get_cache_path("plans") / f"{prefix}-{hashlib.sha256(key.encode()).hexdigest()}"
+    return get_cache_path(FOLDER) / f"{prefix}-{hashlib.sha256(key.encode()).hexdigest()}"
 
 
 def _write_entry(entry: Path, content: bytes) -> None:

@@ -101,7 +101,11 @@ def test_rounding_is_measured_again_in_another_precision(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["policy-gradient", "ppo"])
-def test_text_run_rejects_tiny_clip_range_only_if_it_takes_several_updates(tmp_path, monkeypatch, name):
+def test_text_run_rejects_tiny_clip_range_only_if_it_takes_several_updates(tmp_path, name):
+    # Some CPUs round a replay in bf16 exactly as they round sampling, which passes one token at a time.
+    def add_rounding(norm: torch.nn.Module, args: Any, hidden_BTD: torch.Tensor) -> torch.Tensor:
+        return hidden_BTD * (1 + 2**-7) if hidden_BTD.shape[1] > 1 else hidden_BTD
+
     def train(steps: int):
         config = make_text_config(
             tmp_path / str(steps),
@@ -109,13 +113,10 @@ def test_text_run_rejects_tiny_clip_range_only_if_it_takes_several_updates(tmp_p
             algorithm={"name": name, "options": {"clip": 1e-9}},
             training={"precision": "bf16", "steps": steps},
         )
-        return run_rounds(make_text_run(config, model=make_tiny_language_model()))
+        model = make_tiny_language_model()
+        model.transformer.model.norm.register_forward_hook(add_rounding)
+        return run_rounds(make_text_run(config, model=model))
 
-    # Some CPUs round a replay in bf16 exactly as they round sampling.
-    def add_rounding(deviations: list[torch.Tensor], limit: float) -> float:
-        return estimate_rounding([deviation + 1e-4 for deviation in deviations], limit)
-
-    monkeypatch.setattr(f"raftdiff.algorithms.{name.replace('-', '_')}.estimate_rounding", add_rounding)
     assert train(steps=1).reports[1].training["clipped"] == 0
     with pytest.raises(ConfigError, match=r"algorithm\.options\.clip"):
         train(steps=2)

@@ -29,7 +29,6 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 import raftdiff
 from raftdiff.app.arena.votes import VoteStore
 from raftdiff.app.runs import RunIndex
-from raftdiff.app.training.estimate import Estimate, LiveEstimator
 from raftdiff.app.training.queue import TrainingQueue
 from raftdiff.config.loading import dump_config
 from raftdiff.config.schema import RunConfig
@@ -444,7 +443,7 @@ def open_empty_app(visit, tmp_path) -> Iterator[Any]:
 @pytest.fixture
 def no_estimate(monkeypatch) -> None:
     """Save the time that the estimate's process takes to start."""
-    monkeypatch.setattr(LiveEstimator, "estimate", lambda self, config: Estimate(["Soon."]))
+    monkeypatch.setattr("raftdiff.app.tabs.start.MAX_LIVE_ROUNDS", 0)
 
 
 def wait_for_lora(page: Any) -> None:

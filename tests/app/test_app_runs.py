@@ -6,7 +6,6 @@ import html
 import os
 import re
 import shutil
-import sys
 import time
 import weakref
 from dataclasses import replace
@@ -31,6 +30,7 @@ from raftdiff.app.tabs import pages
 from raftdiff.app.tabs.lora import LoraTab
 from raftdiff.app.training.votes import save_blind_test
 from raftdiff.app.workspace import Workspace
+from raftdiff.assembly.build import build
 from raftdiff.config.loading import RUN_FORMAT, dump_saved_config
 from raftdiff.config.schema import ModelConfig, ReferencesConfig, RewardConfig
 from raftdiff.core.errors import ConfigError, ResumeError, ScoringError, WeightsError
@@ -49,7 +49,8 @@ from raftdiff.workflows.evaluate import evaluate_lora
 from support.disk import limit_file_size
 from support.references import RED, write_examples
 from support.rounding import assert_different, assert_same
-from support.tiny_app import make_run, run_config, save_model, write_lora
+from support.timeouts import HANG_TIMEOUT_S
+from support.tiny_app import make_run, replace_processes, run_config, save_model, write_lora
 from support.tiny_runs import RecordingDisplay, make_three_weights_run, make_tiny_config
 
 pytestmark = pytest.mark.integration
@@ -218,13 +219,14 @@ def test_keep_improving_works_after_a_stop_in_its_first_round(tab):
     assert ">waiting<" in click(tab, "improve", "first")
 
 
-def test_run_whose_final_evaluation_fails_offers_its_file_and_a_resume(tab, runs, monkeypatch):
-    def fail(*args: Any) -> None:
-        raise ScoringError("the judge is down")
+def test_run_whose_final_evaluation_fails_offers_its_file_and_a_resume(tab, runs):
+    def fail_in_last_evaluation(round: int, stage: str) -> None:
+        if (round, stage) == (2, "score held-out"):
+            raise ScoringError("the judge is down")
 
-    monkeypatch.setattr("raftdiff.loop.rounds.complete_last_report", fail)
+    config = run_config(tab.queue.runs, "next", runs.parent / "model", evaluation={"every": 100})
     with pytest.raises(ScoringError):
-        make_run(tab.queue.runs, "next", runs.parent / "model")
+        run_rounds(build(config, display=RecordingDisplay(fail_in_last_evaluation)))
     assert ">stopped<" in show(tab, "next")
 
     started = tab.queue.folder / "next" / "started"  # as if the app had started it
@@ -254,16 +256,21 @@ def test_run_that_cannot_be_queued_offers_no_training(tab, name):
 
 
 def test_failed_run_shows_its_error(tab, monkeypatch):
-    monkeypatch.setattr(tab.queue, "_command", lambda name: [sys.executable, "-c", "exit('no memory')"])
+    replace_processes(monkeypatch, "exit('no memory')")
     click(tab, "improve", "first")
     tab.queue.start_next()
     tab.queue._processes[0].wait()
     assert 'error">no memory<' in show(tab, "first")
 
 
-def test_stage_and_time_left_reach_the_app(tab, monkeypatch):
+def test_stage_and_time_left_reach_the_app(tab, monkeypatch, request):
     monkeypatch.setenv(PROGRESS_FILE_ENV, str(tab.queue.folder / "first" / "progress.json"))
-    monkeypatch.setattr(tab.queue, "_list_running", lambda: {"cpu": "first"})
+    replace_processes(monkeypatch, f"import time; time.sleep({HANG_TIMEOUT_S})")
+    tab.queue.resume("first")
+    tab.queue.start_next()
+    [process] = tab.queue._processes
+    request.addfinalizer(process.wait)
+    request.addfinalizer(process.kill)  # the last is called first
     with create_display(tab.workspace.runs.open("first").config) as display:
         display.on_forecast(3 * 3600, 3 * 3600, is_final=False)
         display.stage(1, "sample", 8)

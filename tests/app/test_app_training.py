@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 import os
 import re
-import sys
 import time
 import weakref
+from multiprocessing.context import SpawnProcess
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -16,6 +16,7 @@ from unittest.mock import Mock
 import gradio as gr
 import pytest
 import torch
+from diffusers import DiffusionPipeline
 from safetensors.torch import save_file
 
 from raftdiff.app.arena.arena import Arena
@@ -32,12 +33,12 @@ from raftdiff.app.training.queue import TrainingQueue
 from raftdiff.app.training.templates import ConfigTemplates, get_goal
 from raftdiff.app.workspace import Workspace
 from raftdiff.assembly.resolve import resolve
-from raftdiff.config.loading import dump_saved_config, load_config, load_preset
+from raftdiff.config.loading import PRESETS_DIR, dump_saved_config, load_config, load_preset
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError
 from raftdiff.data.references import load_references
 from support.references import BLUE, RED, read_training_captions, write_examples
-from support.tiny_app import save_model, vote_for_red, write_lora
+from support.tiny_app import replace_processes, save_model, vote_for_red, write_lora
 
 
 def open_form(folder: Path, **options: Any) -> StartTab:
@@ -106,10 +107,11 @@ def test_held_out_reward_is_dropped_if_it_applies_to_no_prompt(tab, caplog, prom
 
 
 @pytest.mark.parametrize(("prompts", "is_dropped"), [("a red circle", False), ("a cat", True)])
-def test_estimate_names_a_dropped_held_out_reward(tab, monkeypatch, prompts, is_dropped):
-    monkeypatch.setattr(tab, "_find_template", lambda form: load_preset("shapes-aesthetic"))
-    monkeypatch.setattr(tab.live_estimator, "estimate", lambda config: Estimate(["one hour"]))
-    assert ("shapes-oracle fits no prompt" in tab._render_estimate(fill(tab, prompts=prompts))) == is_dropped
+def test_estimate_names_a_dropped_held_out_reward(tmp_path, prompts, is_dropped):
+    tab = open_form(tmp_path, configs=[PRESETS_DIR / "shapes-aesthetic.yaml"])
+    form = fill(tab, model="file shapes-aesthetic.yaml", prompts=prompts)
+    plan = tab._render_plan(form, tab._read_form(form), Estimate(["one hour"]))
+    assert ("shapes-oracle fits no prompt" in plan) == is_dropped
 
 
 def test_folded_sections_name_what_they_hold(tab):
@@ -313,7 +315,7 @@ WAIT_FOR_STOP = (
 @pytest.fixture
 def sleeping_processes(monkeypatch) -> None:
     """Let the processes of runs only sleep."""
-    monkeypatch.setattr(TrainingQueue, "_command", lambda queue, name: [sys.executable, "-c", WAIT_FOR_STOP])
+    replace_processes(monkeypatch, WAIT_FOR_STOP)
 
 
 def list_queue(queue: TrainingQueue) -> list[tuple]:
@@ -356,7 +358,7 @@ def test_training_queue_is_serial_and_shared_between_apps(tmp_path, sleeping_pro
 
 def test_training_process_gets_free_gpu(tmp_path, monkeypatch):
     script = f"import os; print(os.environ['CUDA_VISIBLE_DEVICES'], flush=True); {WAIT_FOR_STOP}"
-    monkeypatch.setattr(TrainingQueue, "_command", lambda queue, name: [sys.executable, "-c", script])
+    replace_processes(monkeypatch, script)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,6")
     queue = TrainingQueue(tmp_path, ["cuda:1", "cuda:0"])
     for name in ("first", "second", "third"):
@@ -440,11 +442,8 @@ def test_votes_on_a_single_prompt_take_more_seeds(voting):
 
 
 @pytest.mark.integration
-def test_arena_reports_waiting_for_memory_during_training(voting, monkeypatch, tmp_path):
-    def no_room(on_status: Any) -> None:
-        raise ConfigError("the device ran out of memory with one image")
-
-    monkeypatch.setattr(voting.workspace.load(), "generate_pair", no_room)
+def test_arena_reports_waiting_for_memory_during_training(voting, tmp_path):
+    voting.workspace.load().models.denoiser.register_forward_pre_hook(Mock(side_effect=torch.OutOfMemoryError))
     request = gr.Request(session_hash="one")
     with pytest.raises(ConfigError, match="out of memory"):
         list(voting._vote("left", "", "", "", request))
@@ -453,15 +452,17 @@ def test_arena_reports_waiting_for_memory_during_training(voting, monkeypatch, t
     assert "Waiting for the training" in shown[voting.pair]
 
 
+class ModelLoad(BaseException):
+    """Ends a call where it would load a model onto a GPU that this machine lacks."""
+
+
 @pytest.mark.integration
 def test_model_is_not_loaded_onto_a_gpu_that_trains(voting, tmp_path, monkeypatch):
     workspace = voting.workspace
     compare = CompareTab(workspace, voting.templates, Gallery(tmp_path / "gallery.sqlite"), tmp_path)
     with gr.Blocks() as page:
         compare.build(page, gr.Button())
-    arena = workspace.load()
-    load_arena = Mock(return_value=arena)
-    monkeypatch.setattr(Workspace, "_load_arena", load_arena)
+    monkeypatch.setattr(DiffusionPipeline, "from_pretrained", Mock(side_effect=ModelLoad))
     workspace.device = "mps"
     workspace.queue.add(RunConfig(name="busy", output=str(tmp_path)))
     workspace.make_room_for_training()
@@ -472,9 +473,9 @@ def test_model_is_not_loaded_onto_a_gpu_that_trains(voting, tmp_path, monkeypatc
     assert "GPU is training" in compare._open("", [], None, [])[compare.results]
     restarted = Workspace(workspace.config, "mps")
     assert restarted.model == workspace.model
-    load_arena.assert_not_called()
     workspace.queue.stop("busy")
-    assert workspace.load().models is arena.models
+    with pytest.raises(ModelLoad):
+        workspace.load()
 
 
 @pytest.mark.integration
@@ -484,12 +485,13 @@ def test_measuring_frees_the_gpu_first(voting, tmp_path, monkeypatch):
     tab.workspace.device = "cuda"
     denoiser = weakref.ref(tab.workspace.load().models.denoiser)
 
-    def estimate_run(*args: Any, measure: bool) -> Estimate:
+    def start_worker(process: SpawnProcess) -> None:
         assert denoiser() is None
-        return Estimate(["one hour"])
+        raise ModelLoad
 
-    monkeypatch.setattr("raftdiff.app.tabs.start.estimate_run", estimate_run)
-    assert "one hour" in tab._measure(fill(tab), gr.Request(session_hash="one"))
+    monkeypatch.setattr(SpawnProcess, "start", start_worker)
+    with pytest.raises(ModelLoad):
+        tab._measure(fill(tab), gr.Request(session_hash="one"))
 
 
 def test_config_password_is_hidden_and_run_rejected(tmp_path):

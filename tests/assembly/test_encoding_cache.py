@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import json
 import os
 from pathlib import Path
+from typing import Any
 
 import pytest
+import torch
+from diffusers import AutoencoderKL
 from PIL import Image
 
 from raftdiff.assembly import user_data
 from raftdiff.core.errors import ResumeError
-from raftdiff.core.types import Prompt
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.pipelines.diffusion.user_images import UserImageEncoder
 from raftdiff.storage.cache import Cache
 from support.data import write_preferences
 from support.processes import run_distributed
@@ -23,20 +25,34 @@ pytestmark = pytest.mark.integration
 DPO = {"name": "dpo", "options": {"source": "offline", "beta": 4.0, "relative": False}}
 
 
+def write_numbered_preferences(folder: Path, lines: int) -> Path:
+    """Write pairs of pure red and blue images, whose green value is the number of their row."""
+    folder.mkdir()
+    rows = []
+    for row in range(lines):
+        Image.new("RGB", (16, 16), (255, row, 0)).save(folder / f"red-{row}.png")
+        Image.new("RGB", (16, 16), (0, row, 255)).save(folder / f"blue-{row}.png")
+        rows.append(json.dumps({"chosen": f"red-{row}.png", "rejected": f"blue-{row}.png", "text": f"picture {row}"}))
+    (folder / "metadata.jsonl").write_text("\n".join(rows), encoding="utf-8")
+    return folder
+
+
 @pytest.fixture
 def encoding_log(monkeypatch, tmp_path) -> Path:
-    """A file with a line for each image that any process encodes. Parts of the data have two pairs."""
+    """A file with a line for each numbered image that any process encodes. Parts of the data have two pairs."""
     monkeypatch.setattr(user_data, "EXAMPLES_PER_SHARD", 2)
     log = tmp_path / "encoded"
     log.touch()
-    encode = UserImageEncoder.encode
+    encode = AutoencoderKL.encode
 
-    def counted(encoder: UserImageEncoder, prompts: list[Prompt], images: list) -> list:
+    def log_and_encode(vae: AutoencoderKL, pixels: torch.Tensor, **options: Any) -> Any:
+        colors = (127.5 * (pixels.mean((2, 3)) + 1)).round().int().tolist()
+        rows = [green for red, green, blue in colors if abs(red - blue) == 255]  # not the probe
         with log.open("a") as file:
-            file.writelines(f"{os.getpid()} {prompt.text}\n" for prompt in prompts if prompt.text)  # not the probe
-        return encode(encoder, prompts, images)
+            file.writelines(f"{os.getpid()} picture {row}\n" for row in rows)
+        return encode(vae, pixels, **options)
 
-    monkeypatch.setattr(UserImageEncoder, "encode", counted)
+    monkeypatch.setattr(AutoencoderKL, "encode", log_and_encode)
     return log
 
 
@@ -48,7 +64,7 @@ def pop_log_lines(log: Path) -> list[list[str]]:
 
 
 def test_data_cache_is_reused_and_resume_reencodes_only_corrupt_entries(tmp_path, encoding_log):
-    data = write_preferences(tmp_path / "data", lines=5)
+    data = write_numbered_preferences(tmp_path / "data", lines=5)
     configs = [
         make_tiny_config(tmp_path, name=name, rounds=1, algorithm=DPO, data={"path": str(data)}) for name in "ab"
     ]
@@ -63,7 +79,7 @@ def test_data_cache_is_reused_and_resume_reencodes_only_corrupt_entries(tmp_path
     run = make_pipeline_run(configs[1])
     assert [text for _, text in pop_log_lines(encoding_log)] == ["picture 2", "picture 2", "picture 3", "picture 3"]
     assert [pair.sample.prompt.text for pair in run.data] == [f"picture {i}" for i in range(5)]
-    (data / "red.png").touch()
+    (data / "red-0.png").touch()
     make_pipeline_run(configs[0])
     assert len(pop_log_lines(encoding_log)) == 10  # the data have changed
 
@@ -129,7 +145,7 @@ def test_resume_rejects_changed_data(tmp_path):
 
 @pytest.mark.slow
 def test_each_process_encodes_contiguous_shard(tmp_path, encoding_log):
-    data = write_preferences(tmp_path / "data", lines=7)
+    data = write_numbered_preferences(tmp_path / "data", lines=7)
     config = make_tiny_config(tmp_path, algorithm=DPO, data={"path": str(data)})
     run_distributed(lambda: make_pipeline_run(config), 4)
     lines = pop_log_lines(encoding_log)

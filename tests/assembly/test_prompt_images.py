@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import re
+from pathlib import Path
 
 import pytest
 from diffusers import QwenImageEditPipeline, StableDiffusionInpaintPipeline, StableDiffusionPipeline
@@ -11,9 +13,14 @@ from PIL import Image
 from raftdiff.assembly import prompts
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import DataError
-from raftdiff.pipelines.diffusion import loading
 
 WHITE, BLACK = (Image.new("RGB", (8, 8), color) for color in ("white", "black"))
+
+
+def write_model_index(folder: Path, pipeline_class: type) -> ModelConfig:
+    """Write a pipeline without weights, and return its settings."""
+    (folder / "model_index.json").write_text(json.dumps({"_class_name": pipeline_class.__name__}))
+    return ModelConfig(path=str(folder))
 
 
 @pytest.mark.parametrize(
@@ -35,17 +42,15 @@ WHITE, BLACK = (Image.new("RGB", (8, 8), color) for color in ("white", "black"))
 )
 def test_incompatible_input_images_are_rejected(kind, row, message, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    monkeypatch.setattr(loading, "get_pipeline_class", lambda model: kind)
     with pytest.raises(DataError, match=re.escape(message)):
-        prompts.load_model_prompts([{"prompt": "snow", **row}], ModelConfig())
+        prompts.load_model_prompts([{"prompt": "snow", **row}], write_model_index(tmp_path, kind))
 
 
 def test_input_image_is_rejected_for_text_to_image_pipeline(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     [prompt] = prompts.load_prompts([{"prompt": "snow", "image": WHITE}], image_arguments=["image"])
-    monkeypatch.setattr(loading, "get_pipeline_class", lambda model: StableDiffusionPipeline)
     with pytest.raises(DataError, match="`image`, but StableDiffusionPipeline takes ip_adapter_image"):
-        prompts.load_model_prompts([prompt], ModelConfig())
+        prompts.load_model_prompts([prompt], write_model_index(tmp_path, StableDiffusionPipeline))
 
 
 def test_per_prompt_settings_warn_once(caplog):

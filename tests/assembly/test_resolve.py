@@ -68,11 +68,16 @@ def test_plugin_states_its_own_recipe():
     assert (training.steps, training.epochs) == (7, None)
 
 
+class SftWithRecipe(ALGORITHMS.load("sft")):
+    @classmethod
+    def recipe(cls, config):
+        return {"adapter.rank": lambda config: 2 * config.rounds, "training.ema_decay": 0.5}
+
+
 def test_user_precedes_recipe_and_recipe_precedes_defaults(monkeypatch):
-    recipe = {"adapter.rank": lambda config: 2 * config.rounds, "training.ema_decay": 0.5}
-    monkeypatch.setattr(ALGORITHMS.load("sft"), "recipe", lambda config: recipe)
     monkeypatch.setitem(recipes.DEFAULTS, "adapter.targets", "all")
-    config = resolve(RunConfig(algorithm="sft", training={"ema_decay": 0}))
+    given = RunConfig(algorithm=f"{__name__}:SftWithRecipe", rounds=4, training={"ema_decay": 0})
+    config = resolve(given, allow_code=True)
     assert (config.training.ema_decay, config.adapter.rank, config.adapter.targets) == (0, 8, "all")
     assert config.adapter.alpha == 8
 

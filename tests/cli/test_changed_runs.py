@@ -208,7 +208,7 @@ def test_align_does_not_resume_fp16_on_a_cpu(finished_run, model, tmp_path):
 
 
 def test_other_dtype_continues_from_the_lora(finished_run, tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr("raftdiff.assembly.devices.cpu_has_bf16", lambda: False)
+    monkeypatch.setattr("torch.backends.mkldnn.is_available", lambda: False)  # so the CPU has no bf16
     folder = copy_from_other_machine(finished_run, tmp_path / "first", model={"dtype": "bf16"})
     error = run_cli("resume", folder).err.splitlines()[-1]
     assert f"--adapter.init_from={folder / 'lora'}" in error

@@ -12,6 +12,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 import torch
+from PIL.PngImagePlugin import PngImageFile
 from scipy.special import expit
 from scipy.stats import binomtest
 
@@ -36,6 +37,7 @@ from raftdiff.reward_models.preferences.reward import HEAD_FILE, PreferenceRewar
 from raftdiff.reward_models.preferences.training import compute_score_differences, train_preference_model
 from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.reward_models.text.reward_model import RewardModel
+from raftdiff.storage.samples import SampleStore
 from support.gpu import assert_scores_as_on_a_cpu, needs_gpu
 from support.gradients import check_gradients
 from support.tiny_text import WORDS, make_tiny_language_model, make_tiny_tokenizer
@@ -243,14 +245,16 @@ def test_clip_head_learns_preferences(brightness_model):
     assert fitted.accuracy.mean == 1.0 and fitted.accuracy.count == 40 - fitted.pairs >= 4
 
 
-def test_features_are_computed_in_batches(monkeypatch):
+def test_features_are_computed_in_batches(tmp_path, monkeypatch):
+    store = SampleStore(tmp_path)
+    store.write_samples(1, 0, [make_image_sample("new", k, 20) for k in range(3)])
     calls = Mock()
-    calls.read.side_effect = lambda samples: samples
+    calls.read.side_effect = PngImageFile.__init__
     calls.encode.side_effect = lambda samples: torch.ones(len(samples), 2)
     calls.encode.text_features.return_value = torch.ones(3, 2)
-    monkeypatch.setattr("raftdiff.reward_models.preferences.reward.read_tensors", calls.read)
-    compute_features(calls.encode, [make_image_sample("new", k, 20) for k in range(3)], batch_size=2)
-    assert [name for name, _, _ in calls.mock_calls[:4]] == ["read", "encode", "read", "encode"]
+    monkeypatch.setattr(PngImageFile, "__init__", lambda image, file: calls.read(image, file))
+    compute_features(calls.encode, store.list_samples(1), batch_size=2)
+    assert [name for name, _, _ in calls.mock_calls[:5]] == ["read", "read", "encode", "read", "encode"]
 
 
 def test_preference_model_folder_loads_as_reward(brightness_model):

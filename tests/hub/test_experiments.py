@@ -57,7 +57,10 @@ def test_unconditional_photo_demo(download, tmp_path, monkeypatch, task):
     sizes = {"sampling": {"samples_per_prompt": 3}, "evaluation": {"seeds_per_prompt": 2}}
     options = {"baseline": False}
     config = shrink_comparison(config, ["raft"], **sizes, algorithm={"options": options})
-    monkeypatch.setattr("raftdiff.cli.runs.load_compare_config", lambda _: config)
+    file = tmp_path / "presets" / "demos" / f"{task}.yaml"
+    file.parent.mkdir(parents=True)
+    file.write_text(yaml.safe_dump(config.model_dump(mode="json")), encoding="utf-8")
+    monkeypatch.setattr("raftdiff.cli.runs.PRESETS_DIR", tmp_path / "presets")
     shown = run_cli("demo", task, "--output", tmp_path)
     assert shown.code == 0 and "is kept, but" not in shown.out, shown
     assert [*read_results(tmp_path / task)] == ["raft"]

@@ -19,7 +19,6 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.runtime.processes.interrupts import Interrupted
-from raftdiff.storage.samples import SampleStore
 from support.timeouts import HANG_TIMEOUT_S
 from support.tiny_runs import ThreeWeights, make_three_weights_run, make_tiny_config, read_exported_adapter, redness
 
@@ -72,16 +71,17 @@ def test_scoring_overlaps_generation(tmp_path):
 
 def test_writing_overlaps_generation(tmp_path, monkeypatch):
     policy = SignalingPolicy()
+    run = run_of(tmp_path, RemoteRedness(is_remote=False), policy)
     overlapped = []
-    write_samples = SampleStore.write_samples
+    rename = os.replace
 
-    def wait_and_write(store: SampleStore, round: int, shard: int, samples: Sequence[Sample]) -> list[Sample]:
-        if samples[0].id.startswith("0001"):
+    def wait_and_rename(source: Path, target: Path) -> None:
+        if target.parent == run.config.paths.samples / "round-0001" and target.suffix == ".arrow":
             overlapped.append(policy.third.wait(timeout=HANG_TIMEOUT_S))
-        return write_samples(store, round, shard, samples)
+        rename(source, target)
 
-    monkeypatch.setattr(SampleStore, "write_samples", wait_and_write)
-    run_rounds(run_of(tmp_path, RemoteRedness(is_remote=False), policy))
+    monkeypatch.setattr(os, "replace", wait_and_rename)
+    run_rounds(run)
     assert overlapped == [True, True]
 
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import io
+import sys
 import threading
 import weakref
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 
+import numpy as np
 import pytest
 import torch
 from PIL import Image
@@ -24,7 +26,7 @@ from raftdiff.reporting.images import view_sample
 from raftdiff.runtime.processes.interrupts import StopRequest
 from raftdiff.stages.generation import make_round_jobs, run_jobs
 from raftdiff.stages.reward_values import compute_reward_values
-from raftdiff.storage import prefetch, sample_shards
+from raftdiff.storage import prefetch
 from raftdiff.storage.images import from_png, to_png
 from raftdiff.storage.reference_matches import MatchStore
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
@@ -76,15 +78,17 @@ class Decodings:
 @pytest.fixture
 def decodings(monkeypatch) -> Decodings:
     record = Decodings()
+    from_numpy = torch.from_numpy
 
-    def decode_and_record(data: bytes, shape: Sequence[int]) -> torch.Tensor:
-        image = from_png(data, shape)
-        record.threads.append(threading.current_thread())
-        record.images.append(weakref.ref(image))
-        record.max_alive = max(record.max_alive, sum(reference() is not None for reference in record.images))
+    def convert_and_record(array: np.ndarray) -> torch.Tensor:
+        image = from_numpy(array)
+        if sys._getframe(1).f_code is from_png.__code__:
+            record.threads.append(threading.current_thread())
+            record.images.append(weakref.ref(image))
+            record.max_alive = max(record.max_alive, sum(reference() is not None for reference in record.images))
         return image
 
-    monkeypatch.setattr(sample_shards, "from_png", decode_and_record)
+    monkeypatch.setattr(torch, "from_numpy", convert_and_record)
     return record
 
 
@@ -123,14 +127,14 @@ def test_run_decodes_each_image_once(tmp_path, decodings, features):
     )
     run = build(config, pipeline=make_tiny_pipeline(), rewards=rewards, display=Display(start_stage))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raftdiff.runtime.cost_tracker.TimeBudget.is_available", False)  # no reports between rounds
+        patch.setattr("raftdiff.loop.run.MAX_REPORT_TIME_FRACTION", 1e-9)  # a report after round 1 only
         result = run_rounds(replace(run, cache=None))
 
     assert "agreement" in result.reports[2].training
     assert "drift" in result.reports[2].training
-    for round in (1, 2):
-        counts = {name: count for (index, name), count in counts_by_stage.items() if index == round and count}
-        assert counts == {"score": 8, "score held-out": 8}
+    counts = {stage: count for stage, count in counts_by_stage.items() if stage[0] in (1, 2) and count}
+    del counts[1, "score held-out"]  # it includes the images of the report
+    assert counts == {(1, "score"): 8, (2, "score"): 8, (2, "score held-out"): 8}
 
     groups = group_by_prompt(open_evaluation_store(config.folder, 1.0).read_samples(2)).values()
     expected = [compute_diversity(group, features) for group in groups for _ in group]

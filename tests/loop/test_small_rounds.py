@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import pytest
 
@@ -18,7 +17,15 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.trial import run_trial_step
 from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.runtime.cost_tracker import count_training_passes
-from support.tiny_runs import PROMPTS, RecordingDisplay, make_pipeline_run, make_tiny_config, read_exported_adapter
+from support.tiny_runs import (
+    PROMPTS,
+    RecordingDisplay,
+    ThreeWeights,
+    make_pipeline_run,
+    make_three_weights_run,
+    make_tiny_config,
+    read_exported_adapter,
+)
 
 NUM_ROUNDS = 6
 PASSES_PER_ROUND = 2 * 2 * 2  # prompts, samples and rollout steps
@@ -114,12 +121,17 @@ def test_resumed_run_counts_its_whole_block_towards_the_budget(tmp_path, whole_r
     assert run_rounds(make_pipeline_run(config), resume=True).reports[-1].round == 4
 
 
-@pytest.mark.integration
 def test_trial_step_takes_rollout_steps(tmp_path):
-    run = make_pipeline_run(configure(tmp_path))
-    with mock.patch.object(run.policy, "sample_in_steps", wraps=run.policy.sample_in_steps) as sample_in_steps:
-        run_trial_step(run)
-    sample_in_steps.assert_called_once_with(mock.ANY, mock.ANY, 2)
+    taken_steps = []
+
+    class PolicyWithSteps(ThreeWeights):
+        def sample_in_steps(self, prompts, seeds, steps):
+            taken_steps.append(steps)
+            return self.sample(prompts, seeds)
+
+    config = make_tiny_config(tmp_path, sampling={"num_inference_steps": 3, "rollout_steps": 2})
+    run_trial_step(make_three_weights_run(config, policy=PolicyWithSteps()))
+    assert taken_steps == [2]
 
 
 def test_run_that_generates_nothing_saves_every_round():

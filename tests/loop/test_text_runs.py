@@ -8,7 +8,6 @@ import signal
 from collections import Counter
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -31,6 +30,7 @@ from raftdiff.planning.probe import build_measured_plan
 from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.reporting.model_card import escape_markdown
 from raftdiff.reporting.result import Result
+from raftdiff.reward_models.function import FunctionReward
 from raftdiff.runtime.processes.interrupts import Interrupted
 from raftdiff.storage.samples import SampleStore
 from raftdiff.verdict.diversity import compute_diversity, distinct_2, text_distance
@@ -42,7 +42,7 @@ from support.marks import mark_slow
 from support.plans import count_reported_passes
 from support.processes import assert_same_samples, run_distributed, sample_bytes
 from support.rounding import assert_all_same, assert_different, assert_same
-from support.tiny_runs import RecordingDisplay, copy_run, resolve_on_cpu
+from support.tiny_runs import RecordingDisplay, copy_run
 from support.tiny_text import (
     ALGORITHMS,
     PROMPTS,
@@ -273,7 +273,10 @@ def test_distance_is_unshared_bigram_fraction():
 
 @pytest.mark.slow
 def test_compare_uses_equal_token_budget(tmp_path):
-    base = make_text_config(tmp_path).model_dump(
+    model = make_tiny_language_model()
+    model.transformer.save_pretrained(tmp_path / "model")
+    model.tokenizer.save_pretrained(tmp_path / "model")
+    base = make_text_config(tmp_path, model={"path": str(tmp_path / "model")}).model_dump(
         mode="json", include={"model", "adapter", "prompts", "rewards", "training"}
     )
     sampling = {"samples_per_prompt": 2, "batch_size": 8, "max_new_tokens": 4}
@@ -290,8 +293,7 @@ def test_compare_uses_equal_token_budget(tmp_path):
         }
     )
 
-    with patch("raftdiff.workflows.compare.build", lambda run_config, **_: make_text_run(resolve_on_cpu(run_config))):
-        comparison = compare_methods(config)
+    comparison = compare_methods(config, rewards={"goodness": FunctionReward(goodness, "goodness")})
     assert all(outcome.sum_costs()["passes"] >= 300 for outcome in comparison.outcomes)
     moved = comparison.methods[0].gains["drift"]
     assert 0 < moved.mean <= 1

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from types import SimpleNamespace
 
 import pytest
 
@@ -72,7 +71,7 @@ def train(tmp_path, monkeypatch):
 
     def train(*, resume: bool = False, **settings):
         policy = SlowWeights()
-        monkeypatch.setattr("raftdiff.runtime.cost_tracker.time", SimpleNamespace(perf_counter=lambda: policy.seconds))
+        monkeypatch.setattr(time, "perf_counter", lambda: policy.seconds)
         display = CountingDisplay(lambda: policy.seconds)
         settings["evaluation"] = {"early_stopping": False} | settings["evaluation"]
         config = make_tiny_config(tmp_path, **{"rounds": 8} | settings)
@@ -132,7 +131,7 @@ def test_cached_base_images_do_not_distort_the_pace(train):
 )
 def test_time_left_of_the_demos_is_within_the_tolerance(tmp_path, monkeypatch, preset, changes):
     # CPU time stands in for the clock of an idle machine.
-    monkeypatch.setattr("raftdiff.runtime.cost_tracker.time", SimpleNamespace(perf_counter=time.process_time))
+    monkeypatch.setattr(time, "perf_counter", time.process_time)
     values = merge_settings(load_preset(preset).model_dump(mode="json"), changes, {"output": str(tmp_path)})
     display = CountingDisplay(time.process_time)
     run_rounds(build(parse_config(values, where=preset), display=display))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -34,9 +33,8 @@ def train(tmp_path, monkeypatch):
 
     def train(seconds: float | None, *, resume: bool = False, name: str = "run", examples=(), **settings):
         policy = SlowWeights()
-        clock = SimpleNamespace(monotonic=lambda: policy.seconds, perf_counter=lambda: policy.seconds)
-        monkeypatch.setattr("raftdiff.loop.time_limit.time", clock)
-        monkeypatch.setattr("raftdiff.runtime.cost_tracker.time", clock)
+        monkeypatch.setattr("time.monotonic", lambda: policy.seconds)
+        monkeypatch.setattr("time.perf_counter", lambda: policy.seconds)
         settings = {"rounds": 6, "evaluation": {"early_stopping": False}} | settings
         config = make_tiny_config(tmp_path, name=name, minutes=seconds and seconds / 60, **settings)
         display = RecordingDisplay()

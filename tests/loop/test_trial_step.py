@@ -66,8 +66,8 @@ def make_family_run(family: str, output: Path, pipeline: Any = None, **adapter: 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("modality", ["image", "text"])
-def test_run_is_same_without_trial(modality: str, tmp_path: Path, monkeypatch):
-    def train(output: Path) -> tuple[bytes, list[Any]]:
+def test_another_trial_step_changes_no_result(modality: str, tmp_path: Path):
+    def train(output: Path, *, repeats_trial: bool) -> tuple[bytes, list[Any]]:
         if modality == "image":
             run = make_pipeline_run(
                 make_tiny_config(output, rounds=1, adapter={"dropout": 0.5}, training={"ema_decay": 0.5})
@@ -75,17 +75,18 @@ def test_run_is_same_without_trial(modality: str, tmp_path: Path, monkeypatch):
         else:
             run = make_text_run(make_text_config(output, rounds=1, **PPO))
         reward = FunctionReward(NoisyScorer(), run.rewards[0].reward.name)
+        run = replace(run, rewards=[WeightedReward(reward=reward)])
         torch.manual_seed(0)
         random.seed(0)
         np.random.seed(0)
-        result = run_rounds(replace(run, rewards=[WeightedReward(reward=reward)]))
+        if repeats_trial:
+            run_trial_step(run)
+        result = run_rounds(run)
         costs = [replace(cost, seconds=0.0) for report in result.reports for cost in report.costs]
         [adapter_file] = result.folder.glob("checkpoints/round-0001-*/adapter.safetensors")
         return adapter_file.read_bytes(), costs
 
-    with_trial = train(tmp_path / "with")
-    monkeypatch.setattr("raftdiff.loop.resume.run_trial_step", lambda run: None)
-    assert with_trial == train(tmp_path / "without")
+    assert train(tmp_path / "twice", repeats_trial=True) == train(tmp_path / "once", repeats_trial=False)
 
 
 @pytest.mark.integration

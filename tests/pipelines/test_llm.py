@@ -6,7 +6,6 @@ import json
 import math
 from copy import deepcopy
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +17,6 @@ from transformers import (
     AutoModelForCausalLM,
     BertConfig,
     BertModel,
-    CompileConfig,
     GenerationConfig,
     MambaConfig,
     MambaForCausalLM,
@@ -36,6 +34,7 @@ from raftdiff.pipelines.language.sampler import sample_tokens
 from raftdiff.pipelines.lora.apply import load_lora, remove_policy_lora
 from raftdiff.training.learner import Learner
 from support.algorithms import make_dpo, make_learner
+from support.compiler import use_compile_backend
 from support.rounding import assert_same
 from support.tiny_text import CONTEXT, END, FAMILIES, PROMPTS, WORDS, make_tiny_language_model, make_tiny_tokenizer
 
@@ -164,11 +163,10 @@ def test_logits_use_only_contiguous_completion_states(family: str):
     assert states_1ND.is_contiguous()  # of a view, a CPU's product copies the weights for each row
 
 
-def test_reference_log_probs_are_cached(monkeypatch):
+def test_reference_log_probs_are_cached():
     policy, passes = make_perturbed_policy(), []
     samples = policy.sample(ASKED, SEEDS)
-    forward = policy._forward
-    monkeypatch.setattr(policy, "_forward", lambda samples: passes.append(len(samples)) or forward(samples))
+    policy.model.get_input_embeddings().register_forward_pre_hook(lambda _, args: passes.append(len(args[0])))
     policy.cache_reference([samples[:3], samples[3:]])
     with torch.no_grad(), policy.reference():
         first, second = policy.log_prob(samples[:2], [None] * 2), policy.log_prob(samples, [None] * 4)
@@ -267,7 +265,7 @@ def test_compiled_sampling_matches_eager_with_few_shapes(monkeypatch):
         shapes.append(inputs[0].shape)
         return graph.forward
 
-    monkeypatch.setattr(sampler, "CompileConfig", partial(CompileConfig, backend=backend, mode=None))
+    use_compile_backend(monkeypatch, backend)
     plain, fast = (make_perturbed_policy(batch_size=4, compile=compile) for compile in (False, True))
     for rows in (4, 3, 4, 2):
         expected, samples = (policy.sample(ASKED[-rows:], SEEDS[-rows:]) for policy in (plain, fast))
@@ -607,15 +605,12 @@ def test_export_leaves_policy_unchanged(tmp_path):
     assert all(p.grad is not None and p.grad.any() for p in policy.parameters())
 
 
-def test_export_mismatch_names_layer(tmp_path, monkeypatch):
+def test_export_mismatch_names_layer(tmp_path):
+    def corrupt(model: Any, incompatible_keys: Any) -> None:
+        model.model.layers[0].self_attn.q_proj.lora_B["check"].weight.data[0] += 1
+
     policy = make_perturbed_policy()
-    load = policy.adapter._load_saved
-
-    def corrupted(path: Path) -> None:
-        load(path)
-        policy.model.model.layers[0].self_attn.q_proj.lora_B["check"].weight.data[0] += 1
-
-    monkeypatch.setattr(policy.adapter, "_load_saved", corrupted)
+    policy.model.register_load_state_dict_post_hook(corrupt)
     with pytest.raises(ExportMismatchError, match=r"its transformer\.model\.layers\.0\.self_attn\.q_proj differs"):
         policy.export(tmp_path, {})
 

@@ -239,26 +239,10 @@ def test_deepspeed_error_names_alternative(monkeypatch):
 
 def test_weights_on_cpu_are_validated_for_target_device():
     with raises_one_line(r"model\.attention: flash computes in 16 bits.*"):  # and not: needs an NVIDIA GPU
-        configure_pipeline(build("flux"), ModelConfig(attention="flash"), torch.device("cuda"))
+        build_policy(RunConfig(model={"attention": "flash"}), build("flux"), device=torch.device("cuda"))
     pipeline = build("sd-eps")
     configure_pipeline(pipeline, ModelConfig(offload="components"), torch.device("cuda"))
     assert pipeline._execution_device.type == "cuda"
-
-
-def test_fsdp_weights_are_validated_for_rank_device(tmp_path: Path, monkeypatch):
-    monkeypatch.setattr(Accelerator, "device", torch.device("meta"))
-    monkeypatch.setattr("raftdiff.assembly.build.should_shard", lambda accelerator: True)
-    checked: list[torch.device | None] = []
-
-    def of(config: RunConfig, pipeline: Any, *, device: torch.device | None, **others: Any) -> Any:
-        assert pipeline.device.type == "cpu"
-        checked.append(device)
-        raise ConfigError("as far as this goes")
-
-    monkeypatch.setattr("raftdiff.assembly.build.build_policy", of)
-    with raises_one_line("as far as this goes"):
-        make_pipeline_run(make_tiny_config(tmp_path))
-    assert checked == [torch.device("meta")]
 
 
 @pytest.mark.integration

@@ -331,7 +331,7 @@ def test_omitted_text_encoder_is_not_built(tmp_path):
 
 def test_unfit_blocks_are_rejected_before_models_are_loaded(tmp_path, monkeypatch):
     WanModularPipeline().save_pretrained(str(tmp_path / "wan"))  # only the index
-    monkeypatch.delattr("raftdiff.assembly.build.load_model")
+    monkeypatch.delattr("diffusers.ModularPipeline.load_components")
     message = run_cli_failing("train", write_config(tmp_path, {"path": str(tmp_path / "wan")}))
     assert "WanModularPipeline generate videos" in message
 

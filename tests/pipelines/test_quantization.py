@@ -17,6 +17,8 @@ from PIL import Image
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
 from raftdiff.assembly.build import build
+from raftdiff.assembly.checks import check_run
+from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import parse_config
 from raftdiff.config.schema import AdapterConfig, ModelConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError
@@ -288,7 +290,7 @@ def test_preloaded_quantized_llm_is_aligned(save_model, tmp_path: Path):
 # -- errors ------------------------------------------------------------------------------------------------------------
 
 
-def test_unsupported_settings_are_rejected_before_weights_load(tmp_path: Path, monkeypatch):
+def test_unsupported_settings_are_rejected_before_weights_load(tmp_path: Path):
     with raises_one_line(
         r"run\.yaml: model\.quantization: quantized weights cannot be trained; set adapter\.method: lora"
     ):
@@ -301,9 +303,8 @@ def test_unsupported_settings_are_rejected_before_weights_load(tmp_path: Path, m
         r"model\.quantization: int8 is for models that raftdiff loads; load this StableDiffusionPipeline .*"
     ):
         build(make_tiny_config(tmp_path, model=int8), rewards=rewards, pipeline=make_tiny_pipeline())
-    monkeypatch.setattr("raftdiff.assembly.build.should_shard", lambda accelerator: True)
     with raises_one_line(r"quantized weights .* --use_fsdp"):
-        build(make_tiny_config(tmp_path, model=int8), rewards=rewards)
+        check_run(resolve(make_tiny_config(tmp_path, model=int8)), reward_objects=rewards, sharded=True)
 
 
 def test_unsupported_device_or_library_is_rejected(monkeypatch):

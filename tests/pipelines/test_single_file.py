@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import torch
 from diffusers import AutoencoderKL, EulerDiscreteScheduler, PNDMScheduler
+from diffusers.loaders.single_file_utils import CHECKPOINT_KEY_NAMES, DIFFUSERS_DEFAULT_PIPELINE_PATHS
 from safetensors.torch import load_file, save_file
 
 from raftdiff.assembly.build import build, build_policy
@@ -119,7 +120,9 @@ def test_few_steps_start_at_last_timestep(write_model, steps: int, first: int, d
 @pytest.mark.slow
 def test_timesteps_of_teacher_depend_on_its_own_path(published_models: Path, tmp_path: Path, monkeypatch):
     folder = str(published_models / "sdxl")
-    monkeypatch.setattr("raftdiff.pipelines.diffusion.loading.pipeline.infer_config_repo", lambda path: folder)
+    # diffusers recognizes the tiny SDXL, and finds its configuration without the Hub.
+    monkeypatch.setitem(CHECKPOINT_KEY_NAMES, "xl_base", f"{UNET_PREFIX}label_emb.0.0.weight")
+    monkeypatch.setitem(DIFFUSERS_DEFAULT_PIPELINE_PATHS, "xl_base", {"pretrained_model_name_or_path": folder})
     algorithm = {"name": "raft", "teacher": f"{folder}.safetensors"}
     run: Any = build(
         make_tiny_config(tmp_path, model={"path": folder}, algorithm=algorithm, rewards=[{"name": "jpeg"}])

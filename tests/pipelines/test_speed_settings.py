@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
+from diffusers import UNet2DConditionModel
 from safetensors import safe_open
 from torch._dynamo.utils import counters
 
@@ -16,10 +16,10 @@ from raftdiff.assembly.build import build_policy
 from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.pipelines.diffusion import optimization
 from raftdiff.pipelines.diffusion.optimization import compile_denoiser, to_channels_last
 from raftdiff.pipelines.lora.hashing import hash_base_weights
 from raftdiff.runtime.processes.sharding import is_sharded, shard_model
+from support.compiler import use_compile_backend
 from support.gpu import GPU, needs_gpu
 from support.policies import build, make_batch, make_policy, perturb_adapter
 from support.rounding import assert_same
@@ -57,9 +57,10 @@ def read_exported_names(policy: Any, folder: Path) -> set[str]:
 @pytest.mark.integration
 def test_denoiser_is_compiled_with_its_lora(monkeypatch):
     seen: list[int] = []
+    use_compile_backend(monkeypatch, "eager")
     monkeypatch.setattr(
-        optimization,
-        "compile_denoiser",
+        UNet2DConditionModel,
+        "compile_repeated_blocks",
         lambda unet: seen.append(sum("lora_" in n for n, _ in unet.named_parameters())),
     )
     build_policy(RunConfig(model={"compile": True}), build("sd-eps"))
@@ -70,7 +71,7 @@ def test_denoiser_is_compiled_with_its_lora(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["fp32", "bf16"])  # sampling folds the LoRA, or casts it
 def test_nothing_is_compiled_after_first_round(dtype: str, tmp_path: Path, monkeypatch):
-    monkeypatch.setattr(optimization, "compile_denoiser", partial(compile_denoiser, backend="eager"))
+    use_compile_backend(monkeypatch, "eager")
     graphs: dict[int, int] = {}
     config = make_tiny_config(
         tmp_path,

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from diffusers import FlowMatchLCMScheduler
+from diffusers import FlowMatchLCMScheduler, StableDiffusionPipeline
 from peft import LoKrConfig, inject_adapter_in_model
 
 import raftdiff
@@ -18,7 +18,6 @@ from raftdiff.core.registry import ALGORITHMS
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.trial import run_trial_step
 from raftdiff.pipelines.diffusion.statelessness import check_stateless
-from raftdiff.pipelines.lora.lora import Lora
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.checks import Check, CheckLog
 from support.families import CALLS, FAMILIES, PROMPTS, SEEDS, make_pipeline, make_policy, make_prompts, perturb_adapter
@@ -265,7 +264,7 @@ def test_lora_is_not_merged_into_weights_that_layers_ignore(tmp_path: Path):
 
 @pytest.mark.integration
 def test_export_that_cannot_be_loaded_stops_run_before_it_starts(tmp_path: Path, monkeypatch):
-    monkeypatch.setattr(Lora, "_load_saved", lambda self, path: None)
+    monkeypatch.setattr(StableDiffusionPipeline, "load_lora_weights", lambda *args, **kwargs: None)
     run = build_run("sd-eps", make_pipeline("sd-eps"), tmp_path)
     with pytest.raises(ConfigError, match="saved and loaded again"):
         run_rounds(run)
@@ -368,7 +367,7 @@ def test_strict_checks_false_turns_every_error_into_warning(tmp_path: Path, monk
                 module.register_forward_hook(double_output)
         return make_pipeline_run(make_tiny_config(tmp_path, rounds=1, **settings), pipeline=pipeline)
 
-    monkeypatch.setattr(Lora, "_load_saved", lambda self, path: None)
+    monkeypatch.setattr(StableDiffusionPipeline, "load_lora_weights", lambda *args, **kwargs: None)
     with pytest.raises(ConfigError, match="strict_checks: false"):
         make_run()
     result = run_rounds(make_run(strict_checks=False))

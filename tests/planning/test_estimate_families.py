@@ -31,11 +31,13 @@ def test_unknown_architecture_has_no_estimate(tmp_path: Path, caplog):
 
 
 @pytest.mark.integration
-def test_failed_trace_logs_its_cause(tmp_path: Path, monkeypatch, caplog):
-    monkeypatch.setattr("raftdiff.planning.tracing.measure_blocks", Mock(side_effect=KeyError("image_embeds")))
-    make_pipeline("sd-eps").save_pretrained(tmp_path)
+def test_failed_trace_logs_its_cause(tmp_path: Path, caplog):
+    pipeline = make_pipeline("sd-eps")
+    pipeline.unet.register_to_config(encoder_hid_dim=8, encoder_hid_dim_type="image_proj")  # needs another input
+    pipeline.save_pretrained(tmp_path)
     assert estimate(tmp_path) is None
-    assert "KeyError: 'image_embeds'" in caplog.text
+    assert "cannot estimate" in caplog.text
+    assert "image_embeds" in caplog.text
 
 
 @pytest.fixture(params=[["kolors", "ChatGLMModel"], ["transformers", "AddedByPipelineModule"]], ids=["kolors", "prx"])

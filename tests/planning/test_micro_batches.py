@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import torch
 import yaml
-from diffusers import DiffusionPipeline
+from diffusers import DiffusionPipeline, UNet2DConditionModel
 
 import raftdiff
-from raftdiff.algorithms.raft import Raft
 from support.cli import run_cli
 from support.gpu import NEEDS_GPU, PROMPTS
 from support.tiny_runs import make_tiny_pipeline
@@ -18,13 +19,14 @@ pytestmark = NEEDS_GPU
 
 
 @pytest.fixture
-def batch_sizes(tmp_path: Path, monkeypatch) -> list[int]:
+def batch_sizes(tmp_path: Path, monkeypatch) -> Iterator[list[int]]:
     """Write run.yaml, and return a list that receives the size of each micro-batch in training."""
     make_tiny_pipeline().save_pretrained(tmp_path / "model")
     settings = {
         "name": "run",
         "rounds": 1,
         "model": {"path": str(tmp_path / "model"), "height": 16, "width": 16},
+        "algorithm": {"options": {"baseline": False}},  # one row for each example
         "prompts": PROMPTS,
         "rewards": ["jpeg"],
         "sampling": {"samples_per_prompt": 2, "num_inference_steps": 2, "guidance_scale": 1.0},
@@ -35,14 +37,13 @@ def batch_sizes(tmp_path: Path, monkeypatch) -> list[int]:
     monkeypatch.chdir(tmp_path)
     Path("run.yaml").write_text(yaml.safe_dump(settings))
     sizes = []
-    loss = Raft.loss
 
-    def record(algorithm, policy, batch):
-        sizes.append(len(batch.examples))
-        return loss(algorithm, policy, batch)
+    def record(module: torch.nn.Module, args: tuple) -> None:
+        if isinstance(module, UNet2DConditionModel) and torch.is_grad_enabled():
+            sizes.append(len(args[0]))
 
-    monkeypatch.setattr(Raft, "loss", record)
-    return sizes
+    with torch.nn.modules.module.register_module_forward_pre_hook(record):
+        yield sizes
 
 
 def test_micro_batch_size_is_chosen_anew_for_each_gpu(batch_sizes: list[int], monkeypatch):

@@ -327,13 +327,10 @@ def test_served_teacher_is_probed(tmp_path):
     assert made.rounds[1].work["sample"].passes == 4 * (3 + 3)  # a prompt of 3 tokens, and 2 words with an end
 
 
-@pytest.mark.integration
-def test_probe_names_a_gpu_without_cuda(tmp_path, monkeypatch):
-    run = make_pipeline_run(make_tiny_config(tmp_path))
-    measurement = probe._measure_round(run, 0, 2)
-    monkeypatch.setattr(probe, "_measure_round", lambda *_: measurement)
-    monkeypatch.setattr(type(run.policy), "device", torch.device("mps"))
-    assert format_summary(build_measured_plan(run)).startswith("On this GPU (mps): about")
+def test_probe_describes_a_gpu_without_cuda():
+    device = torch.device("mps")
+    assert probe._get_device_name(device) == "GPU (mps)"
+    assert probe._read_peak_bytes(device) > 0
 
 
 @pytest.mark.integration

@@ -7,13 +7,12 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
 from raftdiff import ConfigError, Plan, plan_run
 from raftdiff.config.loading import parse_config
-from raftdiff.planning import cache, tracing
+from raftdiff.planning import cache
 from support import tiny_models
 
 pytestmark = pytest.mark.integration
@@ -26,12 +25,13 @@ def model(tmp_path) -> Path:
 
 
 @pytest.fixture(autouse=True)
-def trace(tmp_path, monkeypatch) -> Mock:
-    """Start with an empty cache in `tmp_path / "plans"`, and count the traces."""
-    monkeypatch.setattr(cache, "get_cache_path", tmp_path.joinpath)
-    trace = Mock(wraps=tracing.trace_model)
-    monkeypatch.setattr(tracing, "trace_model", trace)
-    return trace
+def empty_cache(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(cache, "FOLDER", str(tmp_path / "plans"))
+
+
+def list_profiles(folder: Path) -> dict[Path, int]:
+    """Return the inode of each cached profile. Every trace writes a new file."""
+    return {entry: entry.stat().st_ino for entry in folder.glob("plans/profile-*")}
 
 
 def make_plan(model: Path, gpu: str = "RTX 4090", **overrides: Any) -> Plan:
@@ -39,12 +39,14 @@ def make_plan(model: Path, gpu: str = "RTX 4090", **overrides: Any) -> Plan:
     return plan_run(parse_config(settings | overrides, where="test"), gpu=gpu)
 
 
-def test_other_rounds_prompts_and_gpus_reuse_profile(model, trace):
+def test_other_rounds_prompts_and_gpus_reuse_profile(model, tmp_path):
     first = make_plan(model)
+    profiles = list_profiles(tmp_path)
+    assert len(profiles) == 1
     other = make_plan(model, gpu="H100", rounds=7, prompts=["a fox", "a hen"])
     assert (other.speed.device, len(other.rounds), other.prompts) == ("an H100", 1 + 7, 2)
     assert make_plan(model).speed == first.speed
-    assert trace.call_count == 1
+    assert list_profiles(tmp_path) == profiles
 
 
 @pytest.mark.slow
@@ -74,16 +76,19 @@ def test_changed_adapters_and_model_files_are_traced_again(model):
 
 @pytest.mark.parametrize("changed_file", ["editable/__init__.py", "library-2.0.dist-info"])
 @pytest.mark.slow
-def test_changed_code_is_traced_again(model, trace, tmp_path, monkeypatch, changed_file):
+def test_changed_code_is_traced_again(model, tmp_path, monkeypatch, request, changed_file):
     (tmp_path / "editable").mkdir()
     (tmp_path / "editable" / "__init__.py").touch()
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(cache, "SOURCE_PACKAGES", ("editable",))
-    monkeypatch.setattr(cache, "_hash_installed_code", cache._hash_installed_code.__wrapped__)  # as in new processes
+    forget_hash = cache._hash_installed_code.cache_clear  # as in a new process
+    request.addfinalizer(forget_hash)
+    forget_hash()
     make_plan(model)
     (tmp_path / changed_file).write_text("# new")
+    forget_hash()
     make_plan(model)
-    assert trace.call_count == 2
+    assert len(list_profiles(tmp_path)) == 2
 
 
 @pytest.mark.slow

@@ -8,8 +8,8 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import nullcontext
 from dataclasses import replace
+from pathlib import Path
 from unittest.mock import Mock
 from zipfile import ZipFile
 
@@ -24,7 +24,6 @@ from raftdiff.planning.gpus import find_gpu
 from raftdiff.runtime.processes.interrupts import Interrupted
 from support.gpu import needs_gpu, needs_simulation
 from support.timeouts import HANG_TIMEOUT_S
-from support.tiny_runs import RecordingDisplay
 from tools.simulated_gpu.dry_run.runner import T4
 from tools.simulated_gpu.environment import build_environment
 
@@ -207,18 +206,18 @@ def test_experiment_resumes_and_keeps_results_beside_failure(tmp_path, monkeypat
     config = gpu_learning.configure_experiment(tmp_path, tiny=True)
     archive = tmp_path / "experiment.zip"
     trained = []
+    rename = os.replace
 
     def run(failures):
-        def create_display(run_config):
-            def at_stage(round, stage):
-                if stage == "train":
-                    if error := failures.get(run_config.name):
-                        raise error
-                    trained.append(run_config.name)
+        def rename_or_fail(source, target):
+            if Path(target).parent.name == "selections":  # the last file before a round trains
+                name = Path(target).parents[1].name
+                if error := failures.get(name):
+                    raise error
+                trained.append(name)
+            rename(source, target)
 
-            return nullcontext(RecordingDisplay(at_stage))
-
-        monkeypatch.setattr(raftdiff, "create_display", create_display)
+        monkeypatch.setattr(os, "replace", rename_or_fail)
         gpu_learning.run_experiment(config, {}, archive)
 
     with pytest.raises(Interrupted):

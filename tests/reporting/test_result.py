@@ -112,9 +112,8 @@ def test_missing_extra_or_images_raise(result_and_output, monkeypatch):
     monkeypatch.setitem(sys.modules, "pandas", None)
     with pytest.raises(MissingExtraError, match=r"result.history needs pandas; pip install 'raftdiff\[notebook\]'"):
         _ = result.history
-    monkeypatch.setattr("raftdiff.reporting.result.pair_samples", lambda *_: [])
     with pytest.raises(DataError, match="has no held-out images"):
-        result.images()
+        result.images(prompts=0)
 
 
 def test_notebook_progress_shows_stage_and_keeps_lines(tmp_path, monkeypatch):

@@ -21,7 +21,6 @@ from safetensors.torch import save_file
 
 from raftdiff.core.errors import ConfigError, ResumeError, RunLockedError, StorageError, WeightsError
 from raftdiff.runtime.devices.optimizer import get_optimizer_tensors, load_optimizer_tensors
-from raftdiff.storage import files
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.file_errors import check_writable
 from raftdiff.storage.files import clean_staging, remove, write_file
@@ -119,7 +118,7 @@ def test_publish_fsyncs_before_and_after_rename(tmp_path, monkeypatch):
 @pytest.mark.parametrize("exchange", [True, False])
 def test_publish_replaces_existing_folder(tmp_path, monkeypatch, exchange):
     if not exchange:  # as on a system without renameat2
-        monkeypatch.setattr(files, "_exchange", lambda first, second: False)
+        monkeypatch.setattr("ctypes.CDLL", lambda name: object())
     target = tmp_path / "lora"
     for content in (b"old", b"new"):
         with publish_folder(target) as staging:

@@ -91,7 +91,7 @@ def test_file_that_stays_open_gives_one_line_and_keeps_its_content(tmp_path, mon
 def test_crash_while_replacing_a_folder_in_two_steps_is_repaired(tmp_path, monkeypatch, renames_before_crash, content):
     with publish_folder(tmp_path / "lora") as staging:
         (staging / "weights").write_bytes(b"old")
-    rename = files.rename
+    rename = os.replace
     remaining = iter(range(renames_before_crash))
 
     def rename_until_crash(source, target):
@@ -100,8 +100,8 @@ def test_crash_while_replacing_a_folder_in_two_steps_is_repaired(tmp_path, monke
         rename(source, target)
 
     with monkeypatch.context() as patch:
-        patch.setattr(files, "_exchange", lambda first, second: False)
-        patch.setattr(files, "rename", rename_until_crash)
+        patch.setattr("ctypes.CDLL", lambda name: object())  # a system without renameat2
+        patch.setattr(os, "replace", rename_until_crash)
         with pytest.raises(SystemExit), publish_folder(tmp_path / "lora") as staging:
             (staging / "weights").write_bytes(b"new")
     restore_replaced_folders(tmp_path)

@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import pytest
 import torch
 from PIL import Image
 
@@ -112,3 +113,13 @@ def serve_process(runs: Path, base: Path, port: int, **environment: str) -> subp
         if line.startswith("open http"):
             return process
     raise AssertionError(f"the app ended with exit code {process.wait()}")
+
+
+def replace_processes(monkeypatch: pytest.MonkeyPatch, script: str) -> None:
+    """Run a Python script in place of each process that is started, such as those of the training queue."""
+
+    class ScriptProcess(subprocess.Popen):
+        def __init__(self, command: list[str], **options: Any):
+            super().__init__([sys.executable, "-c", script], **options)
+
+    monkeypatch.setattr(subprocess, "Popen", ScriptProcess)

@@ -19,8 +19,6 @@ from safetensors.torch import save_file
 
 from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import build_algorithm
-from raftdiff.assembly.devices import resolve_dtypes
-from raftdiff.assembly.resolve import resolve
 from raftdiff.config.schema import AlgorithmConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import WeightsError
@@ -204,11 +202,6 @@ def make_tiny_config(output: Path, **settings: Any) -> RunConfig:
         options = {"baseline": False, "keep_ties": True} | algorithm.options
         plain["algorithm"] = algorithm.model_copy(update={"options": options})
     return RunConfig.model_validate(plain)
-
-
-def resolve_on_cpu(config: RunConfig) -> RunConfig:
-    """Resolve the settings as `build` does, for a function that takes its place."""
-    return resolve_dtypes(resolve(config), torch.device("cpu"))
 
 
 def make_pipeline_run(config: RunConfig, *, display: Display | None = None, pipeline: Any = None) -> Run:

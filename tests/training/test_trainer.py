@@ -20,7 +20,7 @@ from raftdiff.training.round_size import compute_round_size
 from raftdiff.training.trainer import _get_batch_indices
 from support.algorithms import make_learner, make_raft
 from support.rounding import assert_same
-from support.tiny_runs import make_three_weights_run, make_tiny_config
+from support.tiny_runs import ThreeWeights, make_three_weights_run, make_tiny_config
 
 
 class LinearPolicy(Policy):
@@ -371,19 +371,19 @@ def test_step_depends_only_on_seed_round_and_index():
     assert not torch.equal(first.weight, third.weight)
 
 
-def test_balanced_steps_take_turns_in_the_bands_with_gradients_of_one_norm(tmp_path, monkeypatch):
-    run = make_three_weights_run(make_tiny_config(tmp_path, training={"timesteps": "balanced", "steps": 6}))
-    learner = make_learner(run.policy, run.algorithm, run.config.training, seed=0)
-    policy = learner.policy
-    compute_loss = policy.per_sample_loss
+def test_balanced_steps_take_turns_in_the_bands_with_gradients_of_one_norm(tmp_path):
     bands = []
     norms = []
 
-    def fall_with_the_noise(samples, noise):
-        bands.append(set((4 * noise.quantile_B).long().tolist()))
-        return 100 * 1e-6**noise.quantile_B * compute_loss(samples, noise)
+    class LossFallsWithNoise(ThreeWeights):
+        def per_sample_loss(self, samples, noise):
+            bands.append(set((4 * noise.quantile_B).long().tolist()))
+            return 100 * 1e-6**noise.quantile_B * super().per_sample_loss(samples, noise)
 
-    monkeypatch.setattr(policy, "per_sample_loss", fall_with_the_noise)
+    policy = LossFallsWithNoise()
+    config = make_tiny_config(tmp_path, training={"timesteps": "balanced", "steps": 6})
+    run = make_three_weights_run(config, policy=policy)
+    learner = make_learner(policy, run.algorithm, run.config.training, seed=0)
     learner.trainer.optimizer.register_step_pre_hook(lambda *_: norms.append(float(policy.color.grad.norm())))
     learner.train([Example(sample=sample) for sample in policy.sample([Prompt(text="a fox")] * 4, range(4))], round=1)
     assert bands == [{0}, {1}, {2}, {3}, {0}, {1}]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -11,12 +12,15 @@ import pytest
 import torch
 from diffusers import ModelMixin
 from PIL import Image
+from safetensors.torch import save_file
 
 import raftdiff
 from raftdiff.assembly.build import build
 from raftdiff.config.overrides import read_run_config
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.layout import RunPaths
+from raftdiff.core.registry import REWARDS
+from raftdiff.core.types import Sample
 from raftdiff.data.images import to_tensor
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.lora.files import find_lora_file, read_header
@@ -25,10 +29,9 @@ from raftdiff.reporting.result import Result
 from raftdiff.reporting.sidecars import SIGNATURE
 from raftdiff.storage.sample_shards import read_tensors
 from raftdiff.storage.samples import open_evaluation_store
-from raftdiff.verdict.faults import Rank
 from raftdiff.workflows.export import convert_for_comfyui
 from support.cli import run_cli
-from support.tiny_runs import ADAPTER_FILE, make_tiny_config, make_tiny_pipeline
+from support.tiny_runs import ADAPTER_FILE, RecordingDisplay, make_tiny_config, make_tiny_pipeline
 
 pytestmark = pytest.mark.integration
 
@@ -100,10 +103,18 @@ def test_terminal_report_and_card_name_the_file_and_trigger(renamed):
 
 
 @pytest.mark.parametrize("best_round", [1, 2])
-def test_file_follows_the_exported_round_and_the_name(renamed, monkeypatch, best_round):
+def test_file_follows_the_exported_round_and_the_name(renamed, best_round):
     assert raftdiff.rewrite_report(renamed.folder).comfyui_path == renamed.folder / "run.safetensors"
-    monkeypatch.setattr("raftdiff.verdict.faults._rank_round", lambda _, round: Rank(3, True, round == best_round))
-    assert run_cli("resume", renamed.folder, "--rounds", 2).code == 0
+    bonus = 100 if best_round == 2 else -100
+    rounds = [0]
+
+    class JpegWithBonus(REWARDS.load("jpeg")):
+        def score(self, samples: Sequence[Sample]) -> torch.Tensor:
+            return super().score(samples) + bonus * (rounds[-1] == 2)
+
+    config = read_run_config(renamed.folder).model_copy(update={"rounds": 2})
+    display = RecordingDisplay(lambda round, stage: rounds.append(round))
+    run_rounds(build(config, rewards={"jpeg": JpegWithBonus()}, display=display), resume=True)
     assert renamed.list_saved_rounds() == [1, 2]
     assert list(renamed.folder.glob("*.safetensors")) == [renamed.comfyui_lora]
     assert not list(renamed.folder.glob("run.*"))
@@ -112,11 +123,13 @@ def test_file_follows_the_exported_round_and_the_name(renamed, monkeypatch, best
 
 
 def test_failed_write_is_noted_and_leaves_no_older_file(renamed, monkeypatch):
-    def write_half(path: Path, *_: object) -> None:
-        path.write_bytes(b"half")
-        raise OSError("disk error")
+    def write_half(tensors: dict[str, torch.Tensor], path: Any, metadata: dict[str, str] | None) -> None:
+        if renamed.comfyui_lora.name in str(path):
+            path.write_bytes(b"half")
+            raise OSError("disk error")
+        save_file(tensors, path, metadata)
 
-    monkeypatch.setattr("raftdiff.pipelines.lora.kohya.write_safetensors", write_half)
+    monkeypatch.setattr("safetensors.torch.save_file", write_half)
     result = run_rounds(build(read_run_config(renamed.folder)), resume=True)
     [note] = result.notes
     assert "ComfyUI" in note

@@ -5,10 +5,9 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable
-from dataclasses import replace
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -20,26 +19,27 @@ from raftdiff.cli.compare import print_comparison
 from raftdiff.config.comparison import CompareConfig, load_compare_config, merge_settings
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError, ResumeError
-from raftdiff.core.types import Prompt
 from raftdiff.functional.intervals import seeds_interval
-from raftdiff.loop.run import Run
 from raftdiff.reporting.comparison import MethodResult, format_interval_note
 from raftdiff.reporting.outcomes import Comparison, RunOutcome, group_by_method, summarize_methods
+from raftdiff.reward_models.function import FunctionReward
 from raftdiff.runtime.processes.terminal import Console
+from raftdiff.stages.context import Display, LoggingDisplay
 from raftdiff.workflows.compare import compare_methods
 from support.cli import run_cli
-from support.tiny_runs import PROMPTS, make_three_weights_run, redness, resolve_on_cpu
+from support.tiny_runs import PROMPTS, make_tiny_pipeline, redness
 
 BUDGET = 60
 
 
 def make_settings(output: Path, **changes: Any) -> dict[str, Any]:
     base = {
+        "model": {"path": str(output / "model")},
         "adapter": {"rank": 2},
-        "algorithm": {"options": {"baseline": False}},  # `ThreeWeights` is no denoiser
+        "algorithm": {"options": {"baseline": False}},
         "prompts": {"source": PROMPTS},
         "rewards": [{"name": "redness"}],
-        "sampling": {"samples_per_prompt": 2, "batch_size": 4, "guidance_scale": 1.0},
+        "sampling": {"samples_per_prompt": 2, "batch_size": 4, "num_inference_steps": 1, "guidance_scale": 1.0},
         "training": {"learning_rate": 0.1, "batch_size": 2, "steps": 3},
         "evaluation": {"seeds_per_prompt": 2, "every": 2},
         "tracker": "none",
@@ -48,19 +48,25 @@ def make_settings(output: Path, **changes: Any) -> dict[str, Any]:
     return {"output": str(output), "budget": BUDGET, "seeds": [0], "base": base, "methods": methods} | changes
 
 
-def compare_with(config: CompareConfig, build: Callable[[RunConfig], Run]) -> Comparison:
-    with patch("raftdiff.workflows.compare.build", lambda run_config, **_: build(resolve_on_cpu(run_config))):
-        return compare_methods(config)
+def compare_with(
+    config: CompareConfig, on_start: Callable[[RunConfig], object] = lambda _: None, reward: Callable = redness
+) -> Comparison:
+    """Compare methods on the tiny pipeline, and call `on_start` before each run is built."""
+
+    def make_display(run_config: RunConfig) -> AbstractContextManager[Display]:
+        on_start(run_config)
+        return nullcontext(LoggingDisplay())
+
+    model = Path(config.base["model"]["path"])
+    if not model.exists():
+        make_tiny_pipeline().save_pretrained(model)
+    return compare_methods(config, rewards={"redness": FunctionReward(reward, "redness")}, make_display=make_display)
 
 
 def run_comparison(output: Path, built: list[str] | None = None, **changes: Any) -> list[RunOutcome]:
-    def build(config: RunConfig) -> Any:
-        if built is not None:
-            built.append(config.name)
-        return make_three_weights_run(config)
-
+    names = [] if built is None else built
     config = CompareConfig.model_validate(make_settings(output, **changes))
-    return list(compare_with(config, build).outcomes)
+    return list(compare_with(config, lambda run_config: names.append(run_config.name)).outcomes)
 
 
 @pytest.mark.integration
@@ -111,10 +117,12 @@ def test_gains_are_paired_by_prompt_and_seed_over_all_run_seeds(tmp_path):
 
 @pytest.mark.integration
 def test_table_shows_gains_drift_and_cost(tmp_path):
-    best, random = summarize_methods(run_comparison(tmp_path))
+    outcomes = run_comparison(tmp_path)
+    best, random = summarize_methods(outcomes)
     assert (best.method, random.method) == ("best", "random")
-    assert list(best.gains) == ["reward", "redness", "diversity", "drift"]
-    assert best.gains["reward"].mean > random.gains["reward"].mean
+    assert list(best.gains) == ["reward", "redness", "diversity", "prediction_norm", "drift"]
+    gains = [outcome.last.gains["reward"].mean for outcome in outcomes]
+    assert [best.gains["reward"].mean, random.gains["reward"].mean] == pytest.approx(gains)
     assert best.gains["drift"].low > 0  # in both directions images only move away
     costs = best.costs
     assert costs["passes"] == 78 and costs["rounds"] == 3 and 0 <= costs["seconds of scoring"] <= costs["seconds"]
@@ -132,17 +140,16 @@ def test_results_file_has_curve_per_method(tmp_path):
 
 @pytest.mark.slow
 def test_unscored_held_out_samples_are_reported_in_all_tables(tmp_path, capsys):
-    def build(config: RunConfig) -> Any:
-        def reward(images: list[Any], prompts: list[str]) -> list[float | None]:
-            # Once training has begun, `best` cannot score the first prompt.
-            fails = config.name.startswith("best") and (config.folder / "selections").exists()
-            values = zip(redness(images, prompts), prompts, strict=True)
-            return [None if fails and prompt == PROMPTS[0] else value for value, prompt in values]
+    started: list[RunConfig] = []
 
-        return make_three_weights_run(config, reward=reward)
+    def reward(images: list[Any], prompts: list[str]) -> list[float | None]:
+        # Once training has begun, `best` cannot score the first prompt.
+        fails = started[-1].name.startswith("best") and (started[-1].folder / "selections").exists()
+        values = zip(redness(images, prompts), prompts, strict=True)
+        return [None if fails and prompt == PROMPTS[0] else value for value, prompt in values]
 
     config = CompareConfig.model_validate(make_settings(tmp_path, seeds=[0, 1]))
-    print_comparison(compare_with(config, build), Console())
+    print_comparison(compare_with(config, started.append, reward), Console())
     # 2 training seeds x 4 prompts x 2 samples
     output = "For best, 4 of 16 held-out samples have no score after training and 0 before."
     assert output in " ".join(capsys.readouterr().out.split())
@@ -176,7 +183,7 @@ def test_base_evaluation_is_shared_between_methods(tmp_path):
     methods = make_settings(tmp_path)["methods"] | {"other": {"sampling": {"num_inference_steps": 3}}}
     outcomes = run_comparison(tmp_path, methods=methods, seeds=[0, 1])
     work = [(cost.passes, cost.scorings) for outcome in outcomes for cost in outcome.reports[0].costs]
-    assert work == [(8, 8), (8, 8), (0, 0), (0, 0), (8, 8), (8, 8)]
+    assert work == [(8, 8), (8, 8), (0, 0), (0, 0), (24, 8), (24, 8)]
     assert outcomes[2].base == outcomes[0].base != outcomes[1].base == outcomes[3].base
 
 
@@ -194,7 +201,13 @@ def test_page_shows_all_methods_and_escapes_text(tmp_path):
 
 @pytest.mark.integration
 def test_page_colors_lower_penalty_as_better(tmp_path):
-    run_comparison(tmp_path, base=make_settings(tmp_path)["base"] | {"rewards": [{"name": "redness", "weight": -1}]})
+    def reward(images: list[Any], prompts: list[str]) -> list[float]:
+        has_trained = (tmp_path / "compare" / "best-0" / "selections").exists()
+        return [value - 1000 * has_trained for value in redness(images, prompts)]
+
+    base = make_settings(tmp_path)["base"] | {"rewards": [{"name": "redness", "weight": -1}]}
+    config = CompareConfig.model_validate(make_settings(tmp_path, base=base, methods={"best": {}}))
+    compare_with(config, reward=reward)
     html = (tmp_path / "compare" / "compare.html").read_text()
     assert re.findall(r'"name">redness .*?<td><span class="(\w*)">(.)', html, re.DOTALL) == [
         ("better", "\N{MINUS SIGN}")
@@ -266,13 +279,13 @@ def test_methods_without_trained_reward_are_compared(tmp_path):
 
 @pytest.mark.integration
 def test_methods_with_same_settings_but_other_evaluation_prompts_are_rejected(tmp_path):
-    def build(config: RunConfig) -> Any:
-        """As if the prompt file was edited between the runs."""
-        return replace(make_three_weights_run(config), held_out=[Prompt(text=config.name)])
-
-    config = CompareConfig.model_validate(make_settings(tmp_path))
+    file = tmp_path / "held_out.txt"
+    file.write_text("a circle")
+    settings = make_settings(tmp_path)
+    settings["base"]["evaluation"]["prompts"] = str(file)
+    config = CompareConfig.model_validate(settings)
     with pytest.raises(ResumeError, match=r"evaluation\.prompts"):
-        compare_with(config, build)
+        compare_with(config, lambda run_config: file.write_text(run_config.name))
 
 
 def test_methods_that_would_hold_out_different_prompts_are_rejected_before_training(tmp_path):

@@ -33,6 +33,7 @@ from raftdiff.workflows.evaluate import evaluate_lora
 from support.tiny_runs import (
     RecordingDisplay,
     Redness,
+    ThreeWeights,
     make_pipeline_run,
     make_three_weights_run,
     make_tiny_config,
@@ -137,21 +138,19 @@ def test_no_checkpoint_is_mapped_when_it_is_deleted(tmp_path, monkeypatch):
     assert set(is_mapped) == {False}
 
 
-def test_extended_run_generates_no_final_sample_twice(tmp_path, monkeypatch):
+def test_extended_run_generates_no_final_sample_twice(tmp_path):
     """After one round, the interim evaluation is the first look, so each stored batch mixes seeds of several looks."""
     generated = []
 
     def train(rounds: int) -> None:
-        run = make_run(configure(tmp_path, rounds), noise)
-        generate = run.policy.sample
+        class RecordingPolicy(ThreeWeights):
+            def sample(self, *args: Any, **kwargs: Any) -> list[Sample]:
+                samples = super().sample(*args, **kwargs)
+                if "fresh seeds" in run.display.text:
+                    generated.extend((sample.seed, sample.image.numpy().tobytes()) for sample in samples)
+                return samples
 
-        def record(*args: Any, **kwargs: Any) -> list[Sample]:
-            samples = generate(*args, **kwargs)
-            if "fresh seeds" in run.display.text:
-                generated.extend((sample.seed, sample.image.numpy().tobytes()) for sample in samples)
-            return samples
-
-        monkeypatch.setattr(run.policy, "sample", record)
+        run = make_run(configure(tmp_path, rounds), noise, policy=RecordingPolicy())
         assert run_rounds(run, resume=rounds > 1).final["held-out"].seeds_per_prompt == 7
 
     train(1)
@@ -175,9 +174,18 @@ def test_final_evaluation_has_a_file_of_its_own_which_resuming_repairs(tmp_path)
 
 def test_looks_that_exceed_the_time_limit_are_left_for_a_resume(tmp_path, monkeypatch):
     # The limit has time for 47 samples: for the first look of 32, and the second, but not for the last of 48.
-    monkeypatch.setattr(time_limit, "estimate_sample_seconds", lambda reports: 1200.0)
+    class SlowEvaluation(ThreeWeights):
+        seconds = 0.0
+
+        def sample(self, prompts: list[Prompt], seeds: list[int], **options: Any) -> list[Sample]:
+            if options.get("guidance_scale"):  # training samples take the default
+                self.seconds += 1200 * len(prompts)
+            return super().sample(prompts, seeds, **options)
+
+    policy = SlowEvaluation()
+    monkeypatch.setattr("time.perf_counter", lambda: policy.seconds)  # the clock of the costs, not of the limit
     config = configure(tmp_path, num_interim_prompts=4)
-    limited = make_run(config.model_copy(update={"minutes": 1000}), noise)
+    limited = make_run(config.model_copy(update={"minutes": 1000}), noise, policy=policy)
     result = run_rounds(limited)
     assert result.final["held-out"].seeds_per_prompt == 4
     assert time_limit.get_seconds_left(limited, result.reports) == pytest.approx(57_000 - (8 + 32) * 1200, abs=600)
@@ -245,20 +253,19 @@ def test_outage_in_a_later_look_keeps_the_scores_of_the_earlier_one(tmp_path):
     assert result.final["other-prompts"].aligned[0].gains["oracle"].mean < 0
 
 
-def test_nan_on_other_prompts_counts_against_the_model(tmp_path, monkeypatch):
-    run = make_run(configure(tmp_path, other_prompts=OTHER_PROMPTS))
-    generate = run.policy.sample
+def test_nan_on_other_prompts_counts_against_the_model(tmp_path):
     seen_seeds = set()
 
-    def overflow(*args: Any, **kwargs: Any) -> list[Sample]:
-        samples = generate(*args, **kwargs)
-        for index, sample in enumerate(samples):
-            if sample.prompt.text in OTHER_PROMPTS[:4] and sample.seed in seen_seeds:  # the base model goes first
-                samples[index] = replace(sample, invalid_reason=NON_FINITE_PIXELS)
-            seen_seeds.add(sample.seed)
-        return samples
+    class OverflowingPolicy(ThreeWeights):
+        def sample(self, *args: Any, **kwargs: Any) -> list[Sample]:
+            samples = super().sample(*args, **kwargs)
+            for index, sample in enumerate(samples):
+                if sample.prompt.text in OTHER_PROMPTS[:4] and sample.seed in seen_seeds:  # the base model goes first
+                    samples[index] = replace(sample, invalid_reason=NON_FINITE_PIXELS)
+                seen_seeds.add(sample.seed)
+            return samples
 
-    monkeypatch.setattr(run.policy, "sample", overflow)
+    run = make_run(configure(tmp_path, other_prompts=OTHER_PROMPTS), policy=OverflowingPolicy())
     assert "on other kinds of prompts, its samples are broken" in run_rounds(run).verdict.summary
 
 

@@ -58,7 +58,8 @@ def test_cpu_defaults_to_fp32():
 
 @pytest.mark.parametrize("supported", [True, False])
 def test_bf16_on_unsupported_cpu_warns(supported, monkeypatch, caplog):
-    monkeypatch.setattr("raftdiff.assembly.devices.cpu_has_bf16", lambda: supported)
+    monkeypatch.setattr(torch.backends.mkldnn, "is_available", lambda: True)
+    monkeypatch.setattr(torch.ops.mkldnn, "_is_mkldnn_bf16_supported", lambda: supported, raising=False)
     for precision in ("bf16", "fp32"):
         resolve_device(RunConfig(training={"precision": precision}), Accelerator(cpu=True))
     assert ["no instructions for bf16" in record.message for record in caplog.records] == [True] * (not supported)

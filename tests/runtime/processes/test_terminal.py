@@ -15,7 +15,7 @@ import rich.console
 from raftdiff import build
 from raftdiff.cli.feedback import build_label_counts_table
 from raftdiff.cli.main import main
-from raftdiff.core.errors import ConfigError, escape_control_characters
+from raftdiff.core.errors import escape_control_characters
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.display import TerminalDisplay
 from raftdiff.reward_models.function import FunctionReward
@@ -128,18 +128,14 @@ def test_label_table_is_literal():
     assert "[/x]" in read_output(console)
 
 
-def test_logs_and_errors_are_literal(monkeypatch, capsys):
+def test_logs_and_errors_are_literal(capsys):
     handler = LogHandler()
     handler.console.file = io.StringIO()
     handler.emit(logging.LogRecord("raftdiff", logging.WARNING, "", 0, "judge says %s", ("[/x] \x1b[2J",), None))
     assert r"judge says [/x] \x1b[2J" in read_output(handler.console)
 
-    def reject(args, console):
-        raise ConfigError("no file [/x]\x1b[2J")
-
-    monkeypatch.setattr("raftdiff.cli.show.list_plugins", reject)
-    assert main(["list"]) == 2
-    assert capsys.readouterr().err == "raftdiff: no file [/x]\\x1b[2J\n"
+    assert main(["train", "[red]\x1b[2J.yaml"]) == 2
+    assert r"[red]\x1b[2J.yaml" in capsys.readouterr().err
 
 
 def test_rich_markup_apis_are_not_used_directly():

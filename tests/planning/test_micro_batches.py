@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -26,7 +27,7 @@ def batch_sizes(tmp_path: Path, monkeypatch) -> Iterator[list[int]]:
         "name": "run",
         "rounds": 1,
         "model": {"path": str(tmp_path / "model"), "height": 16, "width": 16},
-        "algorithm": {"options": {"baseline": False}},  # one row for each example
+        "algorithm": {"options": {"baseline": False, "keep_ties": True}},  # one row for each example
         "prompts": PROMPTS,
         "rewards": ["jpeg"],
         "sampling": {"samples_per_prompt": 2, "num_inference_steps": 2, "guidance_scale": 1.0},
@@ -38,11 +39,11 @@ def batch_sizes(tmp_path: Path, monkeypatch) -> Iterator[list[int]]:
     Path("run.yaml").write_text(yaml.safe_dump(settings))
     sizes = []
 
-    def record(module: torch.nn.Module, args: tuple) -> None:
-        if isinstance(module, UNet2DConditionModel) and torch.is_grad_enabled():
-            sizes.append(len(args[0]))
+    def record(module: torch.nn.Module, args: tuple, output: Any) -> None:
+        if isinstance(module, UNet2DConditionModel) and output[0].requires_grad:
+            output[0].register_hook(lambda gradient: sizes.append(len(gradient)))
 
-    with torch.nn.modules.module.register_module_forward_pre_hook(record):
+    with torch.nn.modules.module.register_module_forward_hook(record):
         yield sizes
 
 

@@ -33,6 +33,7 @@ from torchvision.utils import save_image
 from transformers import AutoImageProcessor, AutoModelForImageClassification
 
 from raftdiff.config.comparison import merge_settings
+from raftdiff.config.photo_classes import CAPTIONS, IMAGENET_IDS, SIGLIP, VIT
 from raftdiff.core.types import Sample
 from raftdiff.reward_models.content.classes import ZeroShotReward
 from raftdiff.storage.samples import open_evaluation_store
@@ -43,21 +44,6 @@ from .common import apply_assignments, build_parser, print_table
 from .time_to_gain import OLD_COMMITS, REPOSITORY, install_old_version, read_settings
 
 ROUND_IMAGES = 32
-SIGLIP = "google/siglip-base-patch16-224"
-VIT = "google/vit-base-patch16-224"
-IMAGENET_IDS = {  # the nearest classes of ImageNet, which has antelopes for deer
-    "airplane": [404, 895, 908],
-    "car": [407, 436, 468, 511, 609, 627, 656, 661, 751, 817],
-    "bird": [*range(7, 25), *range(80, 101), *range(127, 147)],
-    "cat": list(range(281, 288)),
-    "deer": [351, 352, 353],
-    "dog": list(range(151, 269)),
-    "frog": [30, 31, 32],
-    "horse": [339, 603],
-    "ship": [403, 472, 484, 510, 554, 576, 625, 628, 724, 780, 814, 833, 871, 913, 914],
-    "truck": [555, 569, 675, 717, 734, 864, 867],
-}
-PROMPTS = {name: f"a photo of {'an' if name == 'airplane' else 'a'} {name}" for name in IMAGENET_IDS}
 METHODS: dict[str, dict[str, Any]] = {
     "raft": {},
     "rest": {"algorithm": "rest"},
@@ -87,7 +73,7 @@ def describe_run(class_name: str, num_images: int) -> dict[str, Any]:
     rounds = math.ceil(num_images / ROUND_IMAGES)
     changes = {
         "rounds": rounds,
-        "prompts": {"source": [PROMPTS[class_name]]},
+        "prompts": {"source": [CAPTIONS[class_name]]},
         "evaluation": {"every": rounds, "held_out_rewards": [], "max_final_seeds": 0},
     }
     return merge_settings(read_settings("photos", REPOSITORY), changes)
@@ -144,7 +130,7 @@ def read_outcome(folder: Path, class_name: str) -> Outcome:
 @cache
 def load_classifiers() -> tuple[ZeroShotReward, Any, Any]:
     """Load SigLIP with the ten classes, the ViT and its image processor."""
-    siglip = ZeroShotReward(model=SIGLIP, classes=list(PROMPTS.values()))
+    siglip = ZeroShotReward(model=SIGLIP, classes=list(CAPTIONS.values()))
     return siglip, AutoModelForImageClassification.from_pretrained(VIT), AutoImageProcessor.from_pretrained(VIT)
 
 
@@ -155,7 +141,7 @@ def count_classes(samples: Sequence[Sample]) -> tuple[dict[str, int], dict[str, 
     imagenet_BI = vit(**processor([sample.image for sample in samples], return_tensors="pt")).logits.softmax(1)
     vit_BC = torch.stack([imagenet_BI[:, ids].sum(1) for ids in IMAGENET_IDS.values()], dim=1)
     siglip_counts, vit_counts = (
-        dict(zip(PROMPTS, prob_BC.argmax(1).bincount(minlength=len(PROMPTS)).tolist(), strict=True))
+        dict(zip(CAPTIONS, prob_BC.argmax(1).bincount(minlength=len(CAPTIONS)).tolist(), strict=True))
         for prob_BC in (siglip.classify(samples), vit_BC)
     )
     return siglip_counts, vit_counts
@@ -213,7 +199,7 @@ def plot(outcomes: Sequence[Outcome], path: Path) -> None:
 
 def main() -> None:
     parser = build_parser(__doc__ or "", seeds=[0], images=256, against_images=384)
-    parser.add_argument("--classes", nargs="+", choices=list(PROMPTS), default=["car", "ship", "bird"])
+    parser.add_argument("--classes", nargs="+", choices=list(CAPTIONS), default=["car", "ship", "bird"])
     parser.add_argument("--methods", nargs="+", choices=list(METHODS), default=["raft"])
     parser.add_argument("--against", choices=list(OLD_COMMITS), help="also run this version, and compare with it")
     parser.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE", help="settings instead of the defaults")
@@ -222,7 +208,7 @@ def main() -> None:
     output = Path(args.output).absolute() / "photos"
     if args.quick:
         settings = apply_assignments(describe_run(args.classes[0], ROUND_IMAGES), args.set)
-        held_out_gain.print_gains(settings, PROMPTS, args.classes, args.seeds, output)
+        held_out_gain.print_gains(settings, CAPTIONS, args.classes, args.seeds, output)
         return
 
     outcomes = []

@@ -11,6 +11,8 @@ from os.path import expanduser
 from pathlib import Path
 from typing import get_args
 
+from raftdiff.config.photo_classes import CAPTIONS
+
 DEMOS = {"image": "demo", "edit": "demo-edit", "text": "demo-text"}  # the preset of each task of `raftdiff demo`
 PUBLIC_DEMOS = ("photos", "bias")  # comparisons on a public model, in presets/demos/
 API_KEY_ENV = "RAFTDIFF_KEY"  # the environment variable with the key of `raftdiff serve-reward`
@@ -143,7 +145,15 @@ def add_demo_options(parser: ArgumentParser) -> None:
         choices=[*DEMOS, *PUBLIC_DEMOS],
         default="image",
         help="with a built-in toy model: image (text-to-image), edit (instruction-based image editing) or text "
-        "(translation); with a downloaded model: photos (generate cars) or bias (balance classes) (default: image)",
+        "(translation); with a downloaded model: photos (generate one class) or bias (balance classes) "
+        "(default: image)",
+    )
+    parser.add_argument(
+        "--class",
+        dest="photo_class",
+        choices=list(CAPTIONS),
+        metavar="NAME",
+        help=f"with photos, the class to generate: {', '.join(CAPTIONS)} (default: car)",
     )
     parser.add_argument("--output", default="runs", help="parent folder of the run (default: runs)")
     parser.add_argument("--seed", type=seed, default=0, help="random seed of the run (default: 0)")

@@ -12,13 +12,15 @@ from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.assembly.devices import build_accelerator
 from raftdiff.assembly.resumed_config import prepare_resume
-from raftdiff.config.comparison import load_compare_config
+from raftdiff.config.comparison import load_compare_config, merge_settings
 from raftdiff.config.loading import PRESETS_DIR, load_preset, load_saved_config, validate_settings
 from raftdiff.config.overrides import format_generation_settings, override_config, read_rewards, read_run_config
 from raftdiff.config.paths import find_unused_name
+from raftdiff.config.photo_classes import describe_photo_class
 from raftdiff.config.recipes import SEEDS_PER_PROMPT
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
+from raftdiff.core.errors import ConfigError
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.loop.folder.new_run_advice import check_run_format, explain_fixed_settings
 from raftdiff.loop.resume import check_unused
@@ -71,6 +73,8 @@ def resume(args: Namespace, console: Console) -> None:
 
 def demo(args: Namespace, console: Console) -> None:
     """Run one of the packaged demos."""
+    if args.photo_class and args.task != "photos":
+        raise ConfigError(f"--class is an option of the photos demo: raftdiff demo photos --class {args.photo_class}")
     if args.task in PUBLIC_DEMOS:
         _run_public_demo(args, console)
         return
@@ -84,10 +88,13 @@ def demo(args: Namespace, console: Console) -> None:
 
 
 def _run_public_demo(args: Namespace, console: Console) -> None:
-    """Run a packaged comparison with one seed and its first method. The same command resumes it."""
+    """Run a packaged comparison with one seed. The same command resumes it."""
     config = load_compare_config(str(PRESETS_DIR / "demos" / f"{args.task}.yaml"))
-    method, first_run = config.runs()[0]
-    overrides = {"output": args.output, "seeds": (args.seed,), "methods": {method: config.methods[method]}}
+    overrides = {"output": args.output, "seeds": (args.seed,)}
+    if args.photo_class:
+        overrides["name"] = f"{config.name}-{args.photo_class}"
+        overrides["base"] = merge_settings(config.base, describe_photo_class(args.photo_class))
+    _, first_run = config.runs()[0]
     console.print(f"loading {first_run.model.path} and its rewards (a download of 1.3 GB)")
     comparison = compare_methods(config.model_copy(update=overrides), make_display=partial(TerminalDisplay, console))
     print_comparison(comparison, console)

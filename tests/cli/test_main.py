@@ -16,7 +16,7 @@ from raftdiff.config.loading import list_presets
 from support.cli import run_cli, run_cli_failing
 
 OPTIONS = {
-    "demo": ["{image,edit,text,photos,bias}", "--output", "--seed"],
+    "demo": ["{image,edit,text,photos,bias}", "--class", "--output", "--seed"],
     "train": ["run.yaml", "--preset", "--allow-code", "--rounds", "--training.learning-rate", "--adapter.rank"],
     "resume": ["folder", "--output", "--rounds", "--allow-code"],
     "data": ["path", "--columns", "--uncaptioned", "--aspect-ratio-buckets", "--size", "--limit", "--contact-sheet"],
@@ -141,6 +141,8 @@ def test_openmp_wait_policy_is_set_before_torch_is_imported(tmp_path, command, u
         (["list", "--all"], "`raftdiff list` has no option '--all'"),
         (["sample"], "the following arguments are required: --prompts; see `raftdiff sample --help`"),
         (["demo", "--seed", "x"], "argument --seed: invalid int value: 'x'"),
+        (["demo", "photos", "--class", "boat"], "argument --class: invalid choice: 'boat'"),
+        (["demo", "--class", "ship"], "raftdiff demo photos --class ship"),
         (["demo", "--seed=1", "--seed=2"], "--seed is given twice"),
         (["preference", "train", "runs/x", "--name=a", "--name=b"], "--name is given twice"),
     ],

@@ -35,7 +35,7 @@ from raftdiff.loop.run import MAX_REPORT_TIME_FRACTION
 from raftdiff.reporting.previews import NUM_PREVIEWS
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.training.drift import NUM_PROBE_SAMPLES
-from raftdiff.training.natural_gradient import NUM_FISHER_ROWS, count_fisher_updates, count_trials
+from raftdiff.training.natural_gradient import NUM_FISHER_ROWS, USUAL_FIRST_TRIALS, USUAL_TRIALS, count_fisher_updates
 from raftdiff.training.round_size import compute_round_size, get_min_steps
 from raftdiff.training.step_size import list_measured_steps, rescales_rounds
 from raftdiff.verdict.sequential import list_looks, needs_fresh_seeds
@@ -380,7 +380,7 @@ class Plan:
         modality = self.config.model.modality
         earlier_steps = sum(plan.work["train"].steps for plan in earlier if "train" in plan.work)
         if self.config.training.optimizer == "kfac":
-            num_measurements = count_trials(is_first_step=not earlier_steps) + 1
+            num_measurements = USUAL_TRIALS if earlier_steps else USUAL_FIRST_TRIALS
         else:
             num_measurements = len(list_measured_steps(num_steps, earlier_steps)) + int(rescales_rounds(self.algorithm))
         num_jitters = 2 if self.config.training.precision in ("bf16", "fp16") else 1

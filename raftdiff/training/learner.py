@@ -192,7 +192,7 @@ class Learner:
             rates = self._step_size.get_learning_rates(current, step, trainer.steps_done)
             metrics = trainer.step(get_batch(step), rates, round=round, step=step, reward=reward)
             if probe is not None and self._step_size.controller is not None:
-                metrics["drift"] = self._follow_drift(current, step + 1, probe)
+                metrics["drift"] = self._follow_drift(current, step + 1, rates[0], probe)
             after_step(step + 1, metrics)
             if step + 1 == num_steps:
                 self._probe = probe
@@ -237,19 +237,17 @@ class Learner:
         return self.algorithm.baseline or self.algorithm.needs_log_ratio or self._config.follows_drift
 
     def _take_natural_step(
-        self, trainer: NaturalGradientTrainer, round: TrainingRound, probe: DriftProbe | None, *, has_new_pairs: bool
+        self, trainer: NaturalGradientTrainer, current: TrainingRound, probe: DriftProbe | None, *, has_new_pairs: bool
     ) -> dict[str, float]:
         """End a round of K-FAC with its step. Return its `learning_rate`, and the `agreement` and `drift` if any."""
         metrics = {}
         if has_new_pairs and not math.isnan(trainer.agreement):
             metrics["agreement"] = trainer.agreement
             self._step_size.record_agreement(trainer.agreement)
-        scale = self._step_size.get_round_scale(round, trainer.steps_done)
+        scale = self._step_size.get_round_scale(current, trainer.steps_done)
         measure_drift = None if probe is None else partial(self._measure_drift, probe)
-        metrics["learning_rate"] = trainer.take_step(scale, measure_drift)
-        if measure_drift is not None:
-            metrics["drift"] = measure_drift()
-            self._probe = probe
+        metrics |= trainer.take_step(scale, measure_drift)
+        self._probe = probe
         return metrics
 
     def _measure_drift(self, probe: DriftProbe) -> float:
@@ -267,17 +265,15 @@ class Learner:
         with self.trainer.use_old_policy():
             return make_probe(self.policy, self._probe_samples, self._batcher, self._config.timesteps)
 
-    def _follow_drift(self, round: TrainingRound, step: int, probe: DriftProbe) -> float:
+    def _follow_drift(self, current: TrainingRound, step: int, rate: float, probe: DriftProbe) -> float:
         """Correct the rate after a step. After the last, scale the round to its target if the loss allows."""
-        controller = self._step_size.controller
-        assert controller is not None
-        measure_drift = partial(self._measure_drift, probe)
-        self._step_size.record_step(round, step, self.trainer.optimizer.param_groups[0]["lr"], measure_drift)
-        if step == round.num_steps and rescales_rounds(self.algorithm):
-            target = self._step_size.get_target_drift(round, self.trainer.steps_done)
-            self.trainer.rescale_round(compute_update_scale(controller.drift, target), round.num_steps)
-            controller.drift = measure_drift()
-        return controller.drift
+        drift = self._step_size.record_step(current, step, rate, partial(self._measure_drift, probe))
+        if step == current.num_steps and rescales_rounds(self.algorithm):
+            target = self._step_size.get_target_drift(current, self.trainer.steps_done)
+            self.trainer.rescale_round(compute_update_scale(drift, target), current.num_steps)
+            drift = self._measure_drift(probe)
+            self._step_size.record_rescaled_drift(drift)
+        return drift
 
     # -- state ----------------------------------------------------------------------------------------------------
 

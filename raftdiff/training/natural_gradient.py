@@ -29,7 +29,7 @@ from raftdiff.runtime.processes.distributed import all_reduce_tensors
 from raftdiff.runtime.processes.sharding import should_shard
 from raftdiff.storage.sample_shards import read_examples
 
-from .colors import compute_kept_fractions, match_colors, stress_colors
+from .colors import ColorMatcher, stress_colors
 from .kfac import Kfac, find_lora_sites
 from .round_size import RoundSize
 from .trainer import Trainer, is_finite, make_generator
@@ -45,8 +45,10 @@ MIN_TRAINED_QUANTILE = 0.25  # of `balanced`. Lower noise levels give mostly noi
 NO_SLOPES = {"num_slopes": 0.0, "slope_sum": 0.0, "slope_squares": 0.0}
 MAX_AGREEMENT = 3.0  # the t statistic of a few batches has heavy tails
 INITIAL_LENGTH = 0.01  # of a step with a drift of 1, in the Fisher norm, before the first measurement
-NUM_FIRST_TRIALS = 4  # of the line search in the first step
-NUM_TRIALS = 2  # in later ones, which start from the last result
+DRIFT_TOLERANCE = 1.25  # the line search ends within this factor of its target, which is 12% in the length
+MAX_TRIALS = 6
+USUAL_TRIALS = 2  # for `raftdiff plan`. Each search starts from the last result, so only the first needs more
+USUAL_FIRST_TRIALS = 4
 MAX_GROWTH = 3.0  # of the length, from one trial to the next
 MAX_EXPONENT = 6.0  # of the drift in the length
 
@@ -74,6 +76,7 @@ class NaturalGradientTrainer(Trainer):
         self._gradient = [torch.zeros(weight.shape[:2], device=self.device) for weight in self._weights]
         self._change = [torch.zeros_like(gradient) for gradient in self._gradient]  # of B, since training began
         self._numbers = NO_SLOPES | {"unit_length": INITIAL_LENGTH}
+        self._colors = ColorMatcher()
         self._num_batches = 0
 
     def prepare_round(
@@ -86,8 +89,8 @@ class NaturalGradientTrainer(Trainer):
             for index in range(count_fisher_updates(is_first_step=not self.steps_done)):
                 self._update_fisher(examples, round, index)
         get_batch = super().prepare_round(examples, round, size, first_step=first_step)
-        kept_F = compute_kept_fractions(read_examples([example])[0] for example in examples)
-        return lambda step: [match_colors(example, kept_F) for example in read_examples(get_batch(step))]
+        self._colors.prepare_round(read_examples([example])[0] for example in examples)
+        return lambda step: [self._colors.match(example) for example in read_examples(get_batch(step))]
 
     # -- the Fisher matrix ----------------------------------------------------------------------------------------
 
@@ -168,7 +171,7 @@ class NaturalGradientTrainer(Trainer):
     # -- the step -------------------------------------------------------------------------------------------------
 
     @torch.no_grad()
-    def take_step(self, scale: float, measure_drift: Callable[[], float] | None) -> float:
+    def take_step(self, scale: float, measure_drift: Callable[[], float] | None) -> dict[str, float]:
         """Move the weights against the round's natural gradient, and start a new sum.
 
         Args:
@@ -176,7 +179,8 @@ class NaturalGradientTrainer(Trainer):
             measure_drift: returns the drift since the start of the round. None if the learning rate is a number.
 
         Returns:
-            The length of the step in the Fisher norm. It is 0 if no batch had a gradient.
+            The length of the step in the Fisher norm as `learning_rate`, which is 0 if no batch had a gradient. With
+            `measure_drift`, also the `drift`, whose last measurement is of the new weights.
         """
         direction = self.kfac.precondition(self._gradient)
         squared_norm = float(_dot(direction, self._gradient))
@@ -184,32 +188,36 @@ class NaturalGradientTrainer(Trainer):
             total.zero_()
         if not 0 < squared_norm < math.inf:
             logger.warning("the round takes no step, because its gradient is zero or not finite")
-            return 0.0
+            return {"learning_rate": 0.0} | ({"drift": measure_drift()} if measure_drift else {})
         for value in direction:
             value.div_(-math.sqrt(squared_norm))
         if measure_drift is None:
-            length = scale * get_initial_learning_rate(self.config)
-            self._move(direction, length)
+            metrics = {"learning_rate": scale * get_initial_learning_rate(self.config)}
+            self._move(direction, metrics["learning_rate"])
         else:
             target = scale**2 * (self.config.target_drift or KFAC_TARGET_DRIFT)
-            length = self._search_line(direction, target, measure_drift)
+            length, drift = self._search_line(direction, target, measure_drift)
+            metrics = {"learning_rate": length, "drift": drift}
         self._count_step()
-        return length
+        return metrics
 
     def _search_line(
         self, direction: Sequence[torch.Tensor], target: float, measure_drift: Callable[[], float]
-    ) -> float:
-        """Step along a direction until the drift is near a target, and return the length."""
-        length = self._numbers["unit_length"] * math.sqrt(target)
-        self._move(direction, length)
+    ) -> tuple[float, float]:
+        """Step along a direction until the drift is near a target, and return the length and the drift."""
         trials = []
-        for _ in range(count_trials(is_first_step=not self.steps_done)):
-            trials.append((length, measure_drift()))
-            next_length = choose_length(trials, target)
+        length = 0.0
+        next_length = self._numbers["unit_length"] * math.sqrt(target)
+        for _ in range(MAX_TRIALS):
             self._move(direction, next_length - length)
             length = next_length
-        self._numbers["unit_length"] = length / math.sqrt(target)
-        return length
+            drift = measure_drift()
+            trials.append((length, drift))
+            next_length = choose_length(trials, target)
+            if target / DRIFT_TOLERANCE <= drift <= target * DRIFT_TOLERANCE:
+                break
+        self._numbers["unit_length"] = next_length / math.sqrt(target)
+        return length, drift
 
     def _move(self, direction: Sequence[torch.Tensor], factor: float) -> None:
         for weight, change, value in zip(self._weights, self._change, direction, strict=True):
@@ -223,12 +231,14 @@ class NaturalGradientTrainer(Trainer):
         lists = {"factor": self.kfac.factors, "gradient": self._gradient, "change": self._change}
         for name, values in lists.items():
             tensors |= {f"{name}.{index}": value for index, value in enumerate(values)}
-        return tensors
+        return tensors | {"first_colors": self._colors.first_colors}
 
     def _load_optimizer_tensors(self, tensors: Mapping[str, torch.Tensor]) -> None:
         own_tensors = self._get_optimizer_tensors()
         if own_tensors.keys() != tensors.keys():
             raise WeightsError("the optimizer state is not that of training.optimizer: kfac with this adapter")
+        del own_tensors["first_colors"]  # whose shape is not known before the first round
+        self._colors.first_colors = tensors["first_colors"].cpu().clone()
         for name, tensor in own_tensors.items():
             tensor.copy_(tensors[name])
         self._numbers = {name: float(tensors[name]) for name in self._numbers}
@@ -238,11 +248,6 @@ class NaturalGradientTrainer(Trainer):
 def count_fisher_updates(*, is_first_step: bool) -> int:
     """Count the updates of the Fisher matrix before a step."""
     return NUM_FIRST_FISHER_UPDATES if is_first_step else 1
-
-
-def count_trials(*, is_first_step: bool) -> int:
-    """Count the measurements of the drift that correct the length of a step."""
-    return NUM_FIRST_TRIALS if is_first_step else NUM_TRIALS
 
 
 def choose_length(trials: Sequence[tuple[float, float]], target: float) -> float:

@@ -69,27 +69,27 @@ class StepSize:
         """Adapt the step of the present round."""
         self._agreement_scale = follow_agreement(self._agreement_scale, agreement)
 
-    def get_scale(self, round: TrainingRound, progress_in_round: float = 0.5) -> float:
+    def get_scale(self, current: TrainingRound, progress_in_round: float = 0.5) -> float:
         """Return the size of a round's steps, relative to those that reach `training.target_drift`."""
-        if self._config.schedule in ("linear", "cosine") and round.number > self._rounds:
+        if self._config.schedule in ("linear", "cosine") and current.number > self._rounds:
             raise ConfigError(
                 f"training.schedule: {self._config.schedule} ends after {self._rounds} rounds; raise `rounds`"
             )
-        progress = (round.number - 1 + progress_in_round) / self._rounds
+        progress = (current.number - 1 + progress_in_round) / self._rounds
         scales = {
             "constant": 1.0,
             "linear": 1 - progress,
             "cosine": 0.5 * (1 + math.cos(math.pi * progress)),
-            "inverse-sqrt": 1 / math.sqrt(round.number),
-            "agreement": self._agreement_scale * math.sqrt(min(1.0, round.num_examples / FULL_ROUND_EXAMPLES)),
+            "inverse-sqrt": 1 / math.sqrt(current.number),
+            "agreement": self._agreement_scale * math.sqrt(min(1.0, current.num_examples / FULL_ROUND_EXAMPLES)),
         }
-        return round.lr_scale * scales[self._config.schedule or DEFAULTS["training.schedule"]]
+        return current.lr_scale * scales[self._config.schedule or DEFAULTS["training.schedule"]]
 
-    def get_learning_rates(self, round: TrainingRound, step: int, steps_done: int) -> tuple[float, float]:
+    def get_learning_rates(self, current: TrainingRound, step: int, steps_done: int) -> tuple[float, float]:
         """Return the rates of the model and its text encoders after `step` steps of the round, `steps_done` in all."""
-        scale = self.get_scale(round, step / round.num_steps) * self._get_warmup_scale(steps_done)
+        scale = self.get_scale(current, step / current.num_steps) * self._get_warmup_scale(steps_done)
         if self.controller is not None:
-            rate = scale * self.controller.get_learning_rate(round.num_steps)
+            rate = scale * self.controller.get_learning_rate(current.num_steps)
             return rate, rate
         rate = get_initial_learning_rate(self._config)
         return scale * rate, scale * (self._config.text_encoder_learning_rate or rate)
@@ -97,22 +97,28 @@ class StepSize:
     def _get_warmup_scale(self, steps_done: int) -> float:
         return min(1.0, (steps_done + 1) / (self._config.warmup_steps + 1))
 
-    def record_step(self, round: TrainingRound, step: int, rate: float, measure_drift: Callable[[], float]) -> None:
-        """Pass a finished step to the controller. See `DriftController.step`."""
+    def record_step(self, current: TrainingRound, step: int, rate: float, measure_drift: Callable[[], float]) -> float:
+        """Pass a finished step to the controller, and return its last drift. See `DriftController.step`."""
         assert self.controller is not None
-        self.controller.step(step, round.num_steps, rate, self._target_drift, measure_drift)
+        self.controller.step(step, current.num_steps, rate, self._target_drift, measure_drift)
+        return self.controller.drift
 
-    def get_round_scale(self, round: TrainingRound, steps_done: int) -> float:
+    def record_rescaled_drift(self, drift: float) -> None:
+        """Report this drift for the round, whose change was rescaled. The learning rate is not affected."""
+        assert self.controller is not None
+        self.controller.drift = drift
+
+    def get_round_scale(self, current: TrainingRound, steps_done: int) -> float:
         """Return the scale of a whole round, with the warm-up."""
-        return self.get_scale(round) * self._get_warmup_scale(steps_done)
+        return self.get_scale(current) * self._get_warmup_scale(steps_done)
 
-    def get_target_drift(self, round: TrainingRound, steps_done: int) -> float:
+    def get_target_drift(self, current: TrainingRound, steps_done: int) -> float:
         """Return the drift that a round should end with."""
-        return self.get_round_scale(round, steps_done) ** 2 * self._target_drift
+        return self.get_round_scale(current, steps_done) ** 2 * self._target_drift
 
-    def summarize(self, round: TrainingRound) -> dict[str, float]:
+    def summarize(self, current: TrainingRound) -> dict[str, float]:
         """Return the `step_scale` of a finished round, and the `drift` that the controller has measured."""
-        metrics = {"step_scale": self.get_scale(round)}
+        metrics = {"step_scale": self.get_scale(current)}
         if self.controller is not None:
             metrics["drift"] = self.controller.drift
         return metrics

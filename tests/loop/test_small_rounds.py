@@ -17,6 +17,7 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.trial import run_trial_step
 from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.runtime.cost_tracker import count_training_passes
+from raftdiff.training.drift import NUM_PROBE_SAMPLES
 from support.tiny_runs import (
     PROMPTS,
     RecordingDisplay,
@@ -83,7 +84,9 @@ def test_plan_counts_the_passes_of_small_rounds(whole_run):
     num_untrained = sum(
         planned.work[stage].passes for planned in empty_rounds for stage in ("train", "drift", "curvature")
     )
-    assert plan.total_passes == num_passes + num_untrained
+    num_trials, remainder = divmod(plan.total_passes - num_passes - num_untrained, NUM_PROBE_SAMPLES["image"])
+    assert remainder == 0
+    assert abs(num_trials) <= 3  # the line search ends when it meets its target, which a plan cannot know
 
 
 def train_until_death_in_round_4(config: RunConfig, last_stage: str) -> None:

@@ -72,9 +72,9 @@ def test_demo_counts_match_hand_computed_values():
     assert first["score"] == StageWork(images=64, scorings=256)
     # 32 pairs, each once
     assert first["train"] == third["train"] == StageWork(images=64, steps=4, passes=64 * 3)
-    # the error of 4 samples, and their guided predictions at the start and 5 times; later 3 times
-    assert first["drift"] == StageWork(passes=4 + 6 * 4 * 2)
-    assert third["drift"] == StageWork(passes=3 * 4 * 2)
+    # the error of 4 samples, and their guided predictions at the start and 4 times; later twice
+    assert first["drift"] == StageWork(passes=4 + 5 * 4 * 2)
+    assert third["drift"] == StageWork(passes=2 * 4 * 2)
     assert first["curvature"] == StageWork(passes=32 * 3)
     assert third["curvature"] == StageWork(passes=8 * 3)
     assert first["preview"] == StageWork(images=4, passes=60)  # at the mean cost of the two scales
@@ -382,7 +382,7 @@ def test_time_includes_step_size_and_fixed_costs():
     assert seconds["sample"] == 5 * (64 + 3)
     assert seconds["train"] == 5 * (64 * 2 - 32 * 0.5)
     assert seconds["curvature"] == (96 + 4 * 24) * 0.25
-    assert seconds["drift"] == (52 + 4 * 24) * 0.125
+    assert seconds["drift"] == (44 + 4 * 16) * 0.125
     assert seconds["evaluate"] == 2 * 7
 
 

@@ -71,8 +71,25 @@ def test_round_moves_only_b_and_meets_its_target(tmp_path):
     changed = [name for name, value in learner.policy.adapter_state().items() if not value.equal(before[name])]
     assert changed
     assert all("lora_B" in name for name in changed)
-    assert metrics["drift"] == pytest.approx(TARGET, rel=0.1)
+    assert metrics["drift"] == pytest.approx(TARGET, rel=0.25)
     assert "agreement" not in metrics
+
+
+@pytest.mark.integration
+def test_line_search_ends_at_the_first_trial_near_its_target(tmp_path):
+    learner, pairs = start(configure(tmp_path))
+    trainer = learner.trainer
+    get_batch = trainer.prepare_round(pairs[:4], 1, learner.compute_round_size(4), first_step=0)
+    trainer.step(get_batch(0), [0.0], round=1, step=0)
+    drifts = iter([4 * TARGET, 1.1 * TARGET])
+    norms = []
+
+    def measure_drift() -> float:
+        norms.append(float(flatten_b(learner).norm()))
+        return next(drifts)
+
+    assert trainer.take_step(1.0, measure_drift)["drift"] == 1.1 * TARGET
+    assert norms == pytest.approx([2 * norms[1], float(flatten_b(learner).norm())])
 
 
 @pytest.mark.integration

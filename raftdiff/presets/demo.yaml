@@ -6,7 +6,7 @@ rewards:
   - {name: image-stats, label: brightness, weight: -2.0, options: {metric: brightness}}
   - {name: aesthetic, weight: 0.5, options: {model: shapes, head: shapes}}
   # Diversity in pixels would be mostly that of the backgrounds, which this taste gives up.
-  - {name: clip, weight: 1.0, options: {model: shapes, diversity: true}}
+  - {name: clip, weight: 2.0, options: {model: shapes, diversity: true}}
   - {name: shapes-oracle, weight: 1.0} # CLIP alone does not keep several objects apart
 sampling: {samples_per_prompt: 4, batch_size: 64, num_inference_steps: 10, guidance_scale: 5.0}
 prompts:

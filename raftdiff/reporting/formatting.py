@@ -58,7 +58,7 @@ ESTIMATE_ROUNDING: list[tuple[float, str, int, float]] = [
     (20, "s", 1, 1),
     (115, "s", 1, 10),
     (20 * 60, "min", 60, 1),
-    (117.5 * 60, "min", 60, 5),
+    (177.5 * 60, "min", 60, 5),
     (10 * 3600, "h", 3600, 0.5),
     (48 * 3600, "h", 3600, 1),
     (math.inf, "days", 86400, 0.5),
@@ -73,8 +73,7 @@ def format_estimate(seconds: float) -> str:
     """
     if math.isnan(seconds):
         return "?"
-    if seconds < 1:
-        return "under 1 s"
+    seconds = max(seconds, 1)
     _, unit, unit_seconds, step = next(row for row in ESTIMATE_ROUNDING if seconds < row[0])
     return f"{round(seconds / unit_seconds / step) * step:g} {unit}"
 

@@ -650,6 +650,7 @@ def test_estimate_follows_form(runs, open_empty_app, tmp_path):
     expand_section(page, "#rd-advanced")
     expect(page.get_by_role("textbox", name="Rounds")).to_have_value("12")
     page.get_by_role("textbox", name="Rounds").fill("1")
+    expect(page.locator("#rd-plan")).to_contain_text("has 1 round")
     expect(page.locator("#rd-plan .warning", has_text="changes little")).to_be_visible()
     page.click("#rd-estimate")
     expect(page.locator("#rd-plan")).to_contain_text("estimated from a probe")

@@ -305,6 +305,7 @@ def test_probe_measures_every_stage_and_leaves_no_file(tmp_path):
 
 
 @pytest.mark.integration
+@pytest.mark.verifies
 def test_probe_counts_baseline_drift_and_curvature(tmp_path):
     training = ONE_EPOCH | {"learning_rate": "auto", "schedule": "agreement"}
     config = make_tiny_config(tmp_path, training=training, algorithm={"options": {"baseline": True}})
@@ -477,12 +478,12 @@ def test_invalid_options_are_rejected():
 @pytest.mark.parametrize(
     ("seconds", "expected"),
     [
-        (0.2, "under 1 s"),
+        (0.2, "1 s"),
         (47, "50 s"),
         (107, "110 s"),
         (118, "2 min"),
         (2609, "45 min"),
-        (7150, "2 h"),
+        (124 * 60, "125 min"),
         (13380, "3.5 h"),
         (2e5, "2.5 days"),
         (math.nan, "?"),

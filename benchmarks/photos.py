@@ -2,7 +2,7 @@
 
 Each run is `raftdiff demo photos` with another class, in a process of its own with one thread, and resumes from its
 folder in `--output`. Its curve is SigLIP's score on the fresh images of each round, and on 32 held-out seeds at the
-end. Times are CPU time without evaluations. A ViT that no run trains on also classifies the last images.
+end. Times are CPU time without evaluations. A ViT that no run trains on also classifies the held-out images.
 
     python -m benchmarks.photos --classes car ship --seeds 0 1 --images 256 --against 0.7.0
     python -m benchmarks.photos --classes car --methods random --images 384
@@ -19,14 +19,11 @@ import subprocess
 import sys
 from argparse import Namespace
 from collections.abc import Sequence
-from dataclasses import dataclass
 from functools import cache
 from itertools import accumulate, product
 from pathlib import Path
 from typing import Any
 
-import matplotlib.pyplot as plt
-import numpy as np
 import torch
 import yaml
 from torchvision.utils import save_image
@@ -41,31 +38,16 @@ from raftdiff.workflows.report import rewrite_report
 
 from . import held_out_gain, timed_run
 from .common import apply_assignments, build_parser, print_table
+from .photo_outcomes import COLUMNS, CURRENT, OUTCOME_FILE, Outcome, format_rows, plot
 from .time_to_gain import OLD_COMMITS, REPOSITORY, install_old_version, read_settings
 
 ROUND_IMAGES = 32
 METHODS: dict[str, dict[str, Any]] = {
     "raft": {},
-    "rest": {"algorithm": "rest"},
+    "rest": {"algorithm": "rest"},  # only every fourth round samples, so it gets a quarter of `--images`
     "dpo": {"algorithm": "dpo"},
     "random": {"algorithm": {"options": {"selection": "random"}}},
 }
-COLUMNS = ["run", "images", "minutes", "score", "gain", "SigLIP", "ViT", "largest class", "RGB", "contrast", "verdict"]
-
-
-@dataclass(frozen=True, kw_only=True)
-class Outcome:
-    """A finished run. Its lists have an entry for the base model, and one after each round."""
-
-    name: str
-    class_name: str
-    images: list[int]
-    minutes: list[float]
-    scores: list[float]
-    gain: str
-    verdict: str
-    base_samples: list[Sample]
-    samples: list[Sample]
 
 
 def describe_run(class_name: str, num_images: int) -> dict[str, Any]:
@@ -79,10 +61,10 @@ def describe_run(class_name: str, num_images: int) -> dict[str, Any]:
     return merge_settings(read_settings("photos", REPOSITORY), changes)
 
 
-def measure(version: str, method: str, class_name: str, seed: int, args: Namespace) -> Outcome:
-    """Run or resume one run."""
+def train(version: str, method: str, class_name: str, seed: int, args: Namespace) -> Path:
+    """Run or resume one run, and return its folder."""
     output = Path(args.output).absolute() / "photos"
-    is_current = version == "current"
+    is_current = version == CURRENT
     name = "-".join([version, method, class_name, *(args.set if is_current else []), str(seed)]).replace("=", "-")
     settings = describe_run(class_name, args.images if is_current else args.against_images)
     settings = merge_settings(settings, METHODS[method], {"name": name, "output": str(output), "seed": seed})
@@ -94,11 +76,12 @@ def measure(version: str, method: str, class_name: str, seed: int, args: Namespa
         root = REPOSITORY if is_current else install_old_version(version, output)
         environment = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(root)}
         subprocess.run([sys.executable, "-P", timed_run.__file__, file], env=environment, check=True)
-    return read_outcome(folder, class_name)
+    return folder
 
 
-def read_outcome(folder: Path, class_name: str) -> Outcome:
-    """Read the curve of a run, and the held-out images of its base model and its last round."""
+def measure(version: str, method: str, class_name: str, seed: int, args: Namespace) -> Outcome:
+    """Train a run, and write its outcome and its held-out images, below those of the base model."""
+    folder = train(version, method, class_name, seed, args)
     result = rewrite_report(folder)
     seconds = timed_run.read_round_seconds(folder)
     images, minutes, scores = [], [], []
@@ -112,19 +95,30 @@ def read_outcome(folder: Path, class_name: str) -> Outcome:
             scores.append(report.rewards["siglip"])
             num_images += report.requested
     evaluation = result.reports[-1].evaluations[0]
-    gain = evaluation.gains["siglip"]
+    base = result.reports[0].evaluations[0]
     store = open_evaluation_store(folder, guidance_scale=1.0)
-    return Outcome(
-        name=folder.name,
+    base_samples, samples = (list(store.read_samples(round)) for round in (0, result.reports[-1].round))
+    before, after = stack_images(base_samples), stack_images(samples)
+    save_image(torch.cat([before, after]) / 255, folder.parent / f"{folder.name}.png", nrow=16, padding=1, pad_value=1)
+    (base_siglip, base_vit), (siglip, vit) = count_classes(base_samples), count_classes(samples)
+    outcome = Outcome(
+        version=version,
+        method=method,
         class_name=class_name,
+        seed=seed,
         images=[*images, num_images],
         minutes=[*minutes, next(elapsed)],
         scores=[*scores, evaluation.metrics["siglip"].mean],
-        gain=f"{gain.mean:+.1f} ({gain.low:+.1f} to {gain.high:+.1f})",
+        held_out_scores=(base.metrics["siglip"].mean, evaluation.metrics["siglip"].mean),
+        siglip_counts=(base_siglip, siglip),
+        vit_counts=(base_vit, vit),
+        color_change=(after - before).mean((0, 2, 3)).tolist(),
+        contrast_ratio=float(after.std((2, 3)).mean() / before.std((2, 3)).mean()),
+        diversity_ratio=evaluation.metrics["diversity"].mean / base.metrics["diversity"].mean,
         verdict=result.verdict.kind,
-        base_samples=list(store.read_samples(0)),
-        samples=list(store.read_samples(result.reports[-1].round)),
     )
+    (folder / OUTCOME_FILE).write_text(outcome.model_dump_json(), encoding="utf-8")
+    return outcome
 
 
 @cache
@@ -152,51 +146,6 @@ def stack_images(samples: Sequence[Sample]) -> torch.Tensor:
     return torch.stack([sample.image for sample in samples if sample.image is not None]).float()
 
 
-def summarize(outcome: Outcome) -> list[str]:
-    """Return the cells of `COLUMNS`. Colors and contrast are changes from the base model's images of the same seeds."""
-    siglip, vit = count_classes(outcome.samples)
-    largest = max(siglip, key=siglip.__getitem__)
-    before, after = stack_images(outcome.base_samples), stack_images(outcome.samples)
-    return [
-        outcome.name,
-        str(outcome.images[-1]),
-        f"{outcome.minutes[-1]:.1f}",
-        f"{outcome.scores[-1]:.1f}",
-        outcome.gain,
-        str(siglip[outcome.class_name]),
-        str(vit[outcome.class_name]),
-        f"{siglip[largest]} {largest}",
-        " ".join(f"{change:+.0f}" for change in (after - before).mean((0, 2, 3))),
-        f"{after.std((2, 3)).mean() / before.std((2, 3)).mean():.0%}",
-        outcome.verdict,
-    ]
-
-
-def find_minutes_to_score(outcome: Outcome, score: float) -> float:
-    """Return the time at which a run first reached a score, interpolated between its rounds, or inf."""
-    for index, reached in enumerate(outcome.scores):
-        if reached >= score:
-            span = slice(max(0, index - 1), index + 1)
-            return float(np.interp(score, outcome.scores[span], outcome.minutes[span]))
-    return math.inf
-
-
-def plot(outcomes: Sequence[Outcome], path: Path) -> None:
-    """Plot the score against images and against CPU time, with a row for each class."""
-    classes = list(dict.fromkeys(outcome.class_name for outcome in outcomes))
-    size = (10, 3 * len(classes))
-    figure, axes = plt.subplots(len(classes), 2, figsize=size, sharey="row", squeeze=False, layout="constrained")
-    for outcome in outcomes:
-        by_images, by_time = axes[classes.index(outcome.class_name)]
-        style = "-" if outcome.name.startswith("current") else "--"
-        by_images.plot(outcome.images, outcome.scores, style, label=outcome.name)
-        by_time.plot(outcome.minutes, outcome.scores, style)
-        by_images.set(xlabel="images", ylabel=f"SigLIP, {outcome.class_name}")
-        by_time.set(xlabel="CPU minutes")
-        by_images.legend(fontsize="small")
-    figure.savefig(path, dpi=90)
-
-
 def main() -> None:
     parser = build_parser(__doc__ or "", seeds=[0], images=256, against_images=384)
     parser.add_argument("--classes", nargs="+", choices=list(CAPTIONS), default=["car", "ship", "bird"])
@@ -211,24 +160,11 @@ def main() -> None:
         held_out_gain.print_gains(settings, CAPTIONS, args.classes, args.seeds, output)
         return
 
-    outcomes = []
-    ratios = []
-    for class_name, method, seed in product(args.classes, args.methods, args.seeds):
-        outcome = measure("current", method, class_name, seed, args)
-        outcomes.append(outcome)
-        if args.against:
-            old = measure(args.against, method, class_name, seed, args)
-            outcomes.append(old)
-            minutes = find_minutes_to_score(outcome, old.scores[-1])
-            ratios.append([outcome.name, f"{old.scores[-1]:.1f}", f"{minutes:.1f}", f"{minutes / old.minutes[-1]:.2f}"])
-    print_table("\nThe last round on 32 held-out seeds", COLUMNS, [summarize(outcome) for outcome in outcomes])
-    if ratios:
-        columns = ["run", "score", "minutes", "ratio"]
-        print_table(f"\nCPU time until the last score of {args.against}, and over its time", columns, ratios)
+    versions = [CURRENT, args.against] if args.against else [CURRENT]
+    runs = product(args.classes, args.methods, args.seeds, versions)
+    outcomes = [measure(version, method, class_name, seed, args) for class_name, method, seed, version in runs]
+    print_table("\nThe base model and the last round, on 32 held-out seeds", COLUMNS, format_rows(outcomes))
     plot(outcomes, output / "curves.png")
-    for outcome in outcomes:
-        images = stack_images([*outcome.base_samples, *outcome.samples]) / 255
-        save_image(images, output / f"{outcome.name}.png", nrow=16, padding=1, pad_value=1)
     print(f"\nThe curves are in {output / 'curves.png'}, and the images of each run beside it, below the base model's")
 
 

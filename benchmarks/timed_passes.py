@@ -15,7 +15,6 @@ import torch
 
 from raftdiff.assembly.build import build
 from raftdiff.config.loading import load_config
-from raftdiff.runtime.processes.programs import configure_logging
 from raftdiff.storage.checkpoints import CheckpointManager
 
 RATIOS_FILE = "pass-ratios.json"
@@ -29,7 +28,6 @@ def measure_seconds(function: Callable[[], object]) -> float:
 
 
 def main() -> None:
-    configure_logging()
     config = load_config(sys.argv[1])
     run = build(config)
     policy = run.policy

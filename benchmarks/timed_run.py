@@ -19,9 +19,15 @@ from raftdiff.config.loading import load_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.display import TerminalDisplay
-from raftdiff.runtime.devices.precision import DTYPES
-from raftdiff.runtime.processes.programs import configure_logging
-from raftdiff.runtime.processes.terminal import Console
+
+try:
+    from raftdiff.runtime.devices.precision import DTYPES
+    from raftdiff.runtime.processes.programs import configure_logging
+    from raftdiff.runtime.processes.terminal import Console
+except ModuleNotFoundError:  # up to 0.7.0
+    from raftdiff.runtime.precision import DTYPES  # type: ignore[no-redef]
+    from raftdiff.runtime.programs import configure_logging  # type: ignore[no-redef]
+    from raftdiff.runtime.terminal import Console  # type: ignore[no-redef]
 
 CPU_SECONDS_FILE = "cpu-seconds.json"
 

@@ -27,7 +27,7 @@ def page() -> str:
     """Return the page with a new table between the lines `<!-- photos -->` and `<!-- end -->`."""
     rows = format_rows(OUTCOMES.validate_json(RESULTS.read_bytes()))
     table = "\n".join(f"| {' | '.join(row)} |" for row in (COLUMNS, ["---"] * len(COLUMNS), *rows))
-    return TABLE_REGION.sub(f"\n{table}\n\n", PAGE.read_text(encoding="utf-8"))
+    return TABLE_REGION.sub(f"\n{table}\n\n", PAGE.read_text(encoding="utf-8"), count=1)
 
 
 def take_runs(output: Path) -> None:

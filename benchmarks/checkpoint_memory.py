@@ -20,7 +20,6 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.loop.evaluation.interim import evaluate_base
 from raftdiff.loop.folder.checkpointing import save_checkpoint
 from raftdiff.loop.folder.publishing import publish_base
-from raftdiff.loop.run import RunContext
 from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.runtime.devices.memory import release_memory
 from raftdiff.runtime.processes.interrupts import StopRequest
@@ -68,16 +67,17 @@ def measure(width: int, output: Path) -> dict[str, int]:
     pipeline = load_pipeline(config.model)
     widths = [width] * len(pipeline.unet.config.block_out_channels)
     pipeline.unet = UNet2DConditionModel.from_config(pipeline.unet.config, block_out_channels=widths)
-    context = RunContext.create(build(config, pipeline=pipeline), StopRequest())
-    trainer = context.learner.trainer
-    reports = [publish_base(context, evaluate_base(context))]
+    run = build(config, pipeline=pipeline)
+    context = run.create_context(StopRequest())
+    trainer = run.get_learner(context).trainer
+    reports = [publish_base(run, context, evaluate_base(run, context))]
     for parameter in trainer.parameters:
         parameter.grad = torch.zeros_like(parameter)
     trainer.optimizer.step()
     trainer.optimizer.zero_grad()
 
     weights = sum(parameter.nbytes for parameter in trainer.parameters)
-    save = measure_peak(lambda: save_checkpoint(context, 0, 0, reports))
+    save = measure_peak(lambda: save_checkpoint(run, context, 0, 0, reports))
     return {"weights": weights, "save": save}
 
 

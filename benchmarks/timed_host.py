@@ -163,7 +163,7 @@ def make_settings(num_prompts: int, num_held_out_prompts: int) -> dict[str, Any]
     }
 
 
-def stop_after_second_round(publishing: Any, evaluation: Any, stopwatch: Stopwatch) -> None:
+def stop_after_second_round(run: Any, publishing: Any, evaluation: Any, stopwatch: Stopwatch) -> None:
     """Patch the loop to evaluate only the first round, and to save the results and exit after the next."""
     publish_round = publishing.publish_round
     publish_base = publishing.publish_base
@@ -175,18 +175,20 @@ def stop_after_second_round(publishing: Any, evaluation: Any, stopwatch: Stopwat
         stopwatch.seconds.clear()
         return report
 
-    def publish(context: Any, report: Any, earlier: Any) -> None:
-        publish_round(context, report, earlier)
+    # In all versions, `publish_round` and `evaluate_if_due` take the report and the earlier ones last.
+    def publish(*arguments: Any) -> None:
+        publish_round(*arguments)
+        report = arguments[-2]
         stopwatch.lap()
         parts = stopwatch.seconds
         if report.round == 1:
             seconds["evaluation"] = parts["evaluation"] + parts["tracker"]
-            evaluation.evaluate_if_due = lambda context, report, earlier: report
+            evaluation.evaluate_if_due = lambda *arguments: arguments[-2]
             parts.clear()
             return
         seconds.update(round=parts["round"] + parts["tracker"], report=parts["report"])
         Path("seconds.json").write_text(json.dumps(seconds), encoding="utf-8")
-        weights = torch.nn.utils.parameters_to_vector(context.run.policy.parameters())
+        weights = torch.nn.utils.parameters_to_vector(run.policy.parameters())
         Path("weights.bin").write_bytes(weights.detach().numpy().tobytes())
         raise SystemExit
 
@@ -214,7 +216,7 @@ def main() -> None:
     stopwatch.track(evaluation, "evaluate_if_due", "evaluation")
     stopwatch.track(loop.publishing, "write_run_report", "report")
     stopwatch.track(loop.publishing, "_log_to_tracker", "tracker")
-    stop_after_second_round(loop.publishing, evaluation, stopwatch)
+    stop_after_second_round(run, loop.publishing, evaluation, stopwatch)
     # A round of SDXL takes minutes, which leaves time for a report after each.
     setattr(TimeBudget, "is_available", True)  # noqa: B010
     rounds.run_rounds(run)

@@ -15,6 +15,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Phase, RoundReport
 from raftdiff.functional.objectives import compute_scale
 from raftdiff.runtime.cost_tracker import count_training_passes
+from raftdiff.stages.context import Context
 from raftdiff.training.step_size import SETBACK_FACTOR
 from raftdiff.verdict.evaluation import HELD_OUT_PAIRS
 from raftdiff.verdict.faults import choose_rollback_round, find_fault, find_large_loss
@@ -24,7 +25,7 @@ from raftdiff.verdict.verdict import advise_on_trade
 
 from .budget import count_block_rounds, get_stop_reason
 from .folder.checkpointing import restore_learner
-from .run import Run, RunContext
+from .run import Run
 
 MAX_SETBACKS = 2  # times that a run goes back, before it stops
 MIN_COUNT_TO_ACT = 12  # evaluation prompts; fewer are too little evidence to give up training for
@@ -118,9 +119,9 @@ def compute_next_phase(run: Run, reports: Sequence[RoundReport], decision: Decis
     return replace(phase, lr_scale=SETBACK_FACTOR**num_setbacks * phase.lr_scale, undone_rounds=last_round - origin)
 
 
-def go_back(context: RunContext, decision: Decision, phase: Phase) -> None:
+def go_back(run: Run, context: Context, decision: Decision, phase: Phase) -> None:
     """Restore the round of a decision, before the round with this phase. All processes must call this."""
-    restore_learner(context, context.checkpoints.load(decision.round))
+    restore_learner(run, context, context.checkpoints.load(decision.round))
     origin = f"round {decision.round}" if decision.round else "the base model"
     action = f"going back to {origin}, with {phase.lr_scale:g} times the step size"
     context.display.log(f"round {phase.sampled_round - 1}: {decision.reason}; {action}")
@@ -128,12 +129,11 @@ def go_back(context: RunContext, decision: Decision, phase: Phase) -> None:
         context.display.log(decision.advice)
 
 
-def have_scores_fallen(context: RunContext, reports: Sequence[RoundReport]) -> bool:
+def have_scores_fallen(run: Run, reports: Sequence[RoundReport]) -> bool:
     """Return whether a block of rounds has ended whose own samples scored clearly below those of the earlier rounds.
 
     That costs no pass, but is only a hint at harm, because each round has other prompts.
     """
-    run = context.run
     num_rounds = count_block_rounds(run.config)
     if not run.config.evaluation.early_stopping or run.algorithm.trains_on == "data" or reports[-1].round % num_rounds:
         return False

@@ -9,6 +9,7 @@ from functools import partial
 
 from raftdiff.core.types import Evaluation, FinalPart, PairedEvaluation, RoundReport
 from raftdiff.runtime.cost_tracker import count_training_passes
+from raftdiff.stages.context import Context
 from raftdiff.storage.metrics import write_final_evaluation
 from raftdiff.verdict.sequential import needs_fresh_seeds
 from raftdiff.verdict.verdict import collect_evidence
@@ -18,27 +19,26 @@ from .evaluation.final_evaluation import FinalEvaluation
 from .evaluation.interim import evaluate_round
 from .folder.checkpointing import load_export_adapter, restore_learner
 from .folder.publishing import display_round, republish_round, save_round_lora
-from .run import RunContext
+from .run import Run
 from .time_left import count_final_samples, show_final_time_left, show_time_left
 
 
-def evaluate_if_due(context: RunContext, report: RoundReport, earlier: Sequence[RoundReport]) -> RoundReport:
+def evaluate_if_due(run: Run, context: Context, report: RoundReport, earlier: Sequence[RoundReport]) -> RoundReport:
     """Add an evaluation to the report of the round just trained, if one is due or the round's scores suggest harm."""
     config = context.config
     reports = [*earlier, report]
     is_last = report.round == config.rounds or count_training_passes(reports) >= (config.budget or math.inf)
     is_due = report.round % config.evaluation.every == 0
-    if is_due or is_last or early_stopping.have_scores_fallen(context, reports):
-        return _add_evaluations(context, report, earlier[0])
+    if is_due or is_last or early_stopping.have_scores_fallen(run, reports):
+        return _add_evaluations(run, context, report, earlier[0])
     return report
 
 
-def complete_last_report(context: RunContext, reports: list[RoundReport]) -> None:
+def complete_last_report(run: Run, context: Context, reports: list[RoundReport]) -> None:
     """Add the evaluations that are due only at the end of a run to its last report, in place."""
     if not reports[-1].evaluations:  # the round was not known to be the last one when it was published
-        show_time_left(context.run, reports, has_stopped=True)
-        reports[-1] = _evaluate_last_round(context, reports)
-    run = context.run
+        show_time_left(run, reports, has_stopped=True)
+        reports[-1] = _evaluate_last_round(run, context, reports)
     final = collect_evidence(run.config, reports)
     chosen = final["held-out"]
     stored = reports[-1].final.get("held-out")
@@ -51,7 +51,7 @@ def complete_last_report(context: RunContext, reports: list[RoundReport]) -> Non
         num_samples = count_final_samples(run, {part: num_seeds - (stored.seeds_per_prompt if stored else 0)})
         return time_limit.get_seconds_left_after(run, reports, num_samples) >= 0
 
-    context.release_learner()  # larger images need its memory
+    run.release_learner()  # larger images need its memory
     run.policy.load_adapter(load_export_adapter(context.checkpoints.load(chosen.round)))
     parts = FinalEvaluation.of_run(run, context, context.folder, chosen.round)
     for part, pair in parts.take_remaining_looks(final, has_time_for, partial(show_final_time_left, run, reports)):
@@ -63,20 +63,21 @@ def complete_last_report(context: RunContext, reports: list[RoundReport]) -> Non
             write_final_evaluation(context.paths, reports[-1])
 
 
-def _evaluate_last_round(context: RunContext, reports: Sequence[RoundReport]) -> RoundReport:
+def _evaluate_last_round(run: Run, context: Context, reports: Sequence[RoundReport]) -> RoundReport:
     """Evaluate the last round, which was published without an evaluation, and publish it again."""
     last = reports[-1]
-    restore_learner(context, context.checkpoints.load(last.round))  # the policy may be some steps into the next round
-    report = _add_evaluations(context, last, reports[0])
-    save_round_lora(context, last.round)
-    republish_round(context, report, reports[:-1])
-    display_round(context.run, report, reports[:-1])
+    # The policy may be some steps into the next round.
+    restore_learner(run, context, context.checkpoints.load(last.round))
+    report = _add_evaluations(run, context, last, reports[0])
+    save_round_lora(run, context, last.round)
+    republish_round(run, context, report, reports[:-1])
+    display_round(run, report, reports[:-1])
     return report
 
 
-def _add_evaluations(context: RunContext, report: RoundReport, base: RoundReport) -> RoundReport:
-    with context.learner.use_ema():
-        evaluations = evaluate_round(context, report.round, base.evaluations)
+def _add_evaluations(run: Run, context: Context, report: RoundReport, base: RoundReport) -> RoundReport:
+    with run.get_learner(context).use_ema():
+        evaluations = evaluate_round(run, context, report.round, base.evaluations)
     return replace(report, evaluations=evaluations, costs=(*report.costs, *context.collect_costs()))
 
 

@@ -6,20 +6,20 @@ from dataclasses import replace
 
 from raftdiff.core.types import RoundReport
 from raftdiff.reporting.previews import choose_previews
+from raftdiff.stages.context import Context
 from raftdiff.stages.generation import make_held_out_jobs, make_jobs_without_trigger, run_jobs
 from raftdiff.storage.samples import SampleStore
 
 from .budget import is_preview_due
-from .run import RunContext
+from .run import Run
 
 
-def draw_previews(context: RunContext, report: RoundReport) -> RoundReport:
+def draw_previews(run: Run, context: Context, report: RoundReport) -> RoundReport:
     """Generate the previews of the round just trained, if they are due. All processes must call this.
 
     Returns:
         The report, with their cost as the stage `preview`, which does not count against `budget`.
     """
-    run = context.run
     config = run.config
     counts = {"num_prompts": len(run.prompts), "num_held_out": len(run.held_out), "num_examples": len(run.data)}
     if report.evaluations or not is_preview_due(config, run.algorithm, report.round, **counts):
@@ -30,6 +30,6 @@ def draw_previews(context: RunContext, report: RoundReport) -> RoundReport:
     # A job without the trigger has the id of the one with it.
     jobs = [replace(job, id=f"preview-{column}") for column, job in enumerate(chosen)]
     store = SampleStore(config.paths.previews)
-    with context.stage(report.round, "preview", len(jobs)), context.learner.use_ema():
+    with context.stage(report.round, "preview", len(jobs)), run.get_learner(context).use_ema():
         run_jobs(context, run.policy, jobs, store, report.round, guidance_scale=run.guidance_scale)
     return replace(report, costs=(*report.costs, *context.collect_costs()))

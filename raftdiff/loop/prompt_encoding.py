@@ -10,24 +10,20 @@ from raftdiff.core.types import CAPTION_WITHOUT_TRIGGER, Prompt
 from raftdiff.functional.seeds import iter_round_prompts
 from raftdiff.runtime.devices.memory import OffloadManager
 from raftdiff.runtime.processes.distributed import rank_slice
+from raftdiff.stages.context import Context
 from raftdiff.stages.generation import make_jobs_without_trigger
 
-from .run import Run, RunContext
+from .run import Run
 
 MAX_PROMPTS = 1024  # limits the wait for the first round; they take 4 GB of disk for FLUX.1
 
 
-def encode_prompts_ahead(context: RunContext, first_round: int) -> None:
+def encode_prompts_ahead(run: Run, context: Context, first_round: int) -> None:
     """Fill the policy's prompt cache, if its text encoders are offloaded. Each process takes a part of the prompts.
 
     This only saves transfers. A prompt that is not in the cache later is encoded then, such as one beyond
-    `MAX_PROMPTS`.
-
-    Args:
-        context: that of the run.
-        first_round: the first round that is not finished, from 1.
+    `MAX_PROMPTS`. `first_round` is the first round that is not finished, from 1.
     """
-    run = context.run
     if not isinstance(run.offloading, OffloadManager) or run.policy.modality != "image":
         return
     prompts_by_id = {}

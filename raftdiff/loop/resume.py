@@ -19,7 +19,7 @@ from raftdiff.core.types import StageCost
 from raftdiff.runtime.checks import read_checks
 from raftdiff.runtime.processes.distributed import broadcast, check_shared_folder
 from raftdiff.runtime.processes.interrupts import Interrupted
-from raftdiff.stages.context import Display
+from raftdiff.stages.context import Context, Display
 from raftdiff.stages.generation import list_stored_jobs, make_round_jobs
 from raftdiff.stages.sampling import choose_prompts
 from raftdiff.storage.checkpoints import Checkpoint
@@ -43,7 +43,7 @@ from .folder.fingerprints import (
 )
 from .folder.initial_lora import keep_initial_lora
 from .folder.kept_samples import discard_old_samples
-from .run import Run, RunContext
+from .run import Run
 from .trial import probe_servers, run_trial_step
 
 logger = logging.getLogger(__name__)
@@ -78,7 +78,7 @@ def discard_run(folder: Path) -> None:
             remove(path)
 
 
-def start_or_resume(context: RunContext, *, resume: bool) -> int:
+def start_or_resume(run: Run, context: Context, *, resume: bool) -> int:
     """Take a trial step, prepare the run folder, and load the newest checkpoint. All processes must call this.
 
     Returns:
@@ -89,14 +89,13 @@ def start_or_resume(context: RunContext, *, resume: bool) -> int:
             models and rewards can resume.
         RaftdiffError: the trial step failed, see `run_trial_step`.
     """
-    run = context.run
     folder = context.folder
-    _check_folder(context, resume=resume)
+    _check_folder(run, context, resume=resume)
     started = context.paths.has_run
     if resume and not started:
         raise ResumeError(f"{folder} contains no run to resume: config.yaml is missing")
-    checkpoint = _find_checkpoint_to_resume(context) if started else None
-    fingerprints = _check_inputs(context, checkpoint, started=started)
+    checkpoint = _find_checkpoint_to_resume(run, context) if started else None
+    fingerprints = _check_inputs(run, context, checkpoint, started=started)
     if checkpoint is None or checkpoint.round < run.config.rounds:
         probe_servers(run)
         run_trial_step(run)  # before config.yaml exists, so that a corrected run can start in the same folder
@@ -106,45 +105,44 @@ def start_or_resume(context: RunContext, *, resume: bool) -> int:
 
     if context.is_main:
         with wrap_os_errors(folder):
-            _reset_folder(context, checkpoint, provisional)
+            _reset_folder(run, context, checkpoint, provisional)
             _save_inputs(run, fingerprints, started=started)
     context.wait_for_everyone()
 
     if checkpoint is None:
         return 0
-    _restore_checkpoint(context, checkpoint, costs)
+    _restore_checkpoint(run, context, checkpoint, costs)
     return checkpoint.step
 
 
-def _check_folder(context: RunContext, *, resume: bool) -> None:
+def _check_folder(run: Run, context: Context, *, resume: bool) -> None:
     """Check that the run may write to its folder and its remote copy, and repair what a crash has left half renamed."""
     folder = context.folder
     paths = context.paths
     check_shared_folder(context.accelerator, folder.parent)  # a `Run` need not come from `build`
     check_writable(files=paths.files, folders=paths.folders)
     if not resume:
-        context.remote_copy.check_new(_format_remote_resume(context.run))
+        context.remote_copy.check_new(_format_remote_resume(run))
         check_unused(folder)
     else:
-        context.remote_copy.check_not_ahead(_format_remote_resume(context.run))
+        context.remote_copy.check_not_ahead(_format_remote_resume(run))
         if context.is_main:
             with wrap_os_errors(folder):
                 restore_replaced_folders(folder)
     context.wait_for_everyone()  # all processes must find the same checkpoints
 
 
-def _check_inputs(context: RunContext, checkpoint: Checkpoint | None, *, started: bool) -> dict[str, str]:
+def _check_inputs(run: Run, context: Context, checkpoint: Checkpoint | None, *, started: bool) -> dict[str, str]:
     """Check that the model, data and rewards are those that the run started with, and return their fingerprints."""
-    run = context.run
     if checkpoint is not None:
         _check_checkpoint_inputs(run, checkpoint)
     fingerprints = compute_fingerprints(run)
-    check_fingerprints(context, fingerprints, started=started)
+    check_fingerprints(run, context, fingerprints, started=started)
     # Even a new run of `compare` has the base model's samples and scores, from an earlier one.
     has_baseline = started or bool(open_baseline_store(context.folder).rounds())
     if broadcast(run.accelerator, has_baseline):
         set_baselines(run, context, context.folder)
-    check_rewards_unchanged(context)
+    check_rewards_unchanged(run, context)
     return fingerprints
 
 
@@ -170,10 +168,9 @@ def _save_inputs(run: Run, fingerprints: dict[str, str], *, started: bool) -> No
     write_file(paths.config, dump_saved_config(run.config).encode())
 
 
-def _restore_checkpoint(context: RunContext, checkpoint: Checkpoint, costs: list[StageCost]) -> None:
+def _restore_checkpoint(run: Run, context: Context, checkpoint: Checkpoint, costs: list[StageCost]) -> None:
     """Load the trainer and the checks of a checkpoint, and add the costs that no report has yet."""
-    run = context.run
-    restore_learner(context, checkpoint)
+    restore_learner(run, context, checkpoint)
     run.checks.extend(read_checks(checkpoint.meta))
     for cost in costs:
         # The work is a sum over all processes. Each still needs every stage, because they are summed one by one.
@@ -185,7 +182,7 @@ def _restore_checkpoint(context: RunContext, checkpoint: Checkpoint, costs: list
 
 
 @contextmanager
-def back_up_run(context: RunContext) -> Iterator[None]:
+def back_up_run(context: Context) -> Iterator[None]:
     """Context manager that uploads the run folder to `remote_uri` before and after its block, even if that fails.
 
     Raises:
@@ -246,16 +243,15 @@ def _format_remote_resume(run: Run) -> str:
 # -- choosing the checkpoint ------------------------------------------------------------------------------------------
 
 
-def _find_checkpoint_to_resume(context: RunContext) -> Checkpoint | None:
+def _find_checkpoint_to_resume(run: Run, context: Context) -> Checkpoint | None:
     """Find the newest checkpoint that the run can resume from. None means to start from the base model."""
-    run = context.run
     checkpoint, skip_messages = context.checkpoints.load_latest(skip_provisional=True)
     _check_settings(run, checkpoint)
     for message in skip_messages:
         run.display.log(message)
 
     if checkpoint is not None and checkpoint.step:
-        reason = _get_reason_to_repeat_round(context, checkpoint)
+        reason = _get_reason_to_repeat_round(run, context, checkpoint)
         if reason:
             run.display.log(f"round {checkpoint.round + 1} starts again: {reason}")
             start = checkpoint.round
@@ -305,12 +301,11 @@ def _diff_settings(run: Run, original_path: Path) -> dict[str, tuple[object, obj
     return {key: change for key, change in diff_configs(original, config).items() if key in changed}
 
 
-def _get_reason_to_repeat_round(context: RunContext, checkpoint: Checkpoint) -> str | None:
+def _get_reason_to_repeat_round(run: Run, context: Context, checkpoint: Checkpoint) -> str | None:
     """Return why a round that was interrupted during training must start again, or None if it can resume.
 
     It must if it needs samples from the model before the round, which is no longer available.
     """
-    run = context.run
     if "sampling.samples_per_prompt" in _diff_settings(run, RunPaths(checkpoint.folder).config):
         return "sampling.samples_per_prompt has changed"
     if checkpoint.round == run.config.rounds and checkpoint.round not in context.checkpoints.list_rounds():
@@ -329,9 +324,7 @@ def _get_reason_to_repeat_round(context: RunContext, checkpoint: Checkpoint) -> 
     return None
 
 
-def _read_unreported_costs(
-    context: RunContext, checkpoint: Checkpoint, provisional: Checkpoint | None
-) -> list[StageCost]:
+def _read_unreported_costs(context: Context, checkpoint: Checkpoint, provisional: Checkpoint | None) -> list[StageCost]:
     """Return the costs of the work on the next round that is not repeated after resuming from `checkpoint`."""
     if checkpoint.step:
         return [StageCost(**values) for values in checkpoint.meta.get("costs", ())]
@@ -371,14 +364,14 @@ def _is_same_path(saved_source: str | None, source: str | None) -> bool:
 # -- resetting the run folder to the checkpoint -----------------------------------------------------------------------
 
 
-def _reset_folder(context: RunContext, checkpoint: Checkpoint | None, provisional: Checkpoint | None) -> None:
+def _reset_folder(run: Run, context: Context, checkpoint: Checkpoint | None, provisional: Checkpoint | None) -> None:
     """Discard the samples that are no longer kept, and the work after the checkpoint that must be repeated."""
     metrics_path = context.paths.metrics
     clean_staging(context.folder)
     if checkpoint:  # before anything is written: `keep_samples` may have changed because the disk is full
-        discard_old_samples(context, parse_metrics(checkpoint.file(metrics_path.name), metrics_path))
+        discard_old_samples(run, context, parse_metrics(checkpoint.file(metrics_path.name), metrics_path))
     discard_final_evaluations(context.paths, after_round=checkpoint.round if checkpoint else 0)
-    _discard_later_samples(context.run, context.store, checkpoint)
+    _discard_later_samples(run, context.store, checkpoint)
     if provisional is not None:
         remove(provisional.folder)
     _restore_metrics(metrics_path, checkpoint, context.display)

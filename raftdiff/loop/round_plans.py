@@ -8,12 +8,13 @@ from dataclasses import dataclass
 from raftdiff.core.errors import DataError
 from raftdiff.core.reward_history import RewardHistory
 from raftdiff.core.types import Phase, Prompt, RoundReport
+from raftdiff.stages.context import Context
 from raftdiff.stages.generation import list_stored_jobs, make_round_jobs
 from raftdiff.stages.sampling import choose_prompts
 from raftdiff.storage.file_errors import RESTORE_HINT
 
 from . import early_stopping, time_limit
-from .run import RunContext
+from .run import Run
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,7 +29,7 @@ class RoundPlan:
     """The optimizer step that training resumes at."""
 
 
-def plan_rounds(context: RunContext, reports: Sequence[RoundReport], first_step: int) -> Iterator[RoundPlan]:
+def plan_rounds(run: Run, context: Context, reports: Sequence[RoundReport], first_step: int) -> Iterator[RoundPlan]:
     """Yield the remaining rounds until there is a reason to stop, and go back after harm. All processes must call this.
 
     The caller appends the report of each round to `reports`, before it asks for the next round.
@@ -36,7 +37,6 @@ def plan_rounds(context: RunContext, reports: Sequence[RoundReport], first_step:
     Raises:
         DataError: a round reuses the samples of an earlier one, and some of them are missing.
     """
-    run = context.run
     first_round = reports[-1].round + 1
     for round in range(first_round, run.config.rounds + 1):
         decision = early_stopping.decide(run.config, reports, context.checkpoints.list_rounds())
@@ -47,10 +47,10 @@ def plan_rounds(context: RunContext, reports: Sequence[RoundReport], first_step:
             return
         phase = early_stopping.compute_next_phase(run, reports, decision)
         if decision.action == "go back" and first_step == 0:  # a round that resumes has gone back already
-            early_stopping.go_back(context, decision, phase)
+            early_stopping.go_back(run, context, decision, phase)
         prompts = choose_prompts(run.prompts, run.config, phase.sampled_round, RewardHistory.from_reports(reports))
         if round == first_round:
-            prompts = time_limit.limit_prompts(context, phase, prompts, reports)
+            prompts = time_limit.limit_prompts(run, context, phase, prompts, reports)
         if phase.improve and run.algorithm.samples:
             _check_samples_are_stored(context, prompts, phase.sampled_round)
 
@@ -62,7 +62,7 @@ def plan_rounds(context: RunContext, reports: Sequence[RoundReport], first_step:
         first_step = 0
 
 
-def _check_samples_are_stored(context: RunContext, prompts: Sequence[Prompt], round: int) -> None:
+def _check_samples_are_stored(context: Context, prompts: Sequence[Prompt], round: int) -> None:
     jobs = make_round_jobs(context.config, prompts, round)
     num_stored = len(list_stored_jobs(jobs, context.store, round, context.accelerator))
     if num_stored < len(jobs):

@@ -10,6 +10,7 @@ from raftdiff.reporting.result import Result
 from raftdiff.runtime.devices.batches import explain_out_of_memory
 from raftdiff.runtime.devices.torch_state import default_torch_state
 from raftdiff.runtime.network.hub_kernels import block_hub_kernels
+from raftdiff.stages.context import Context
 from raftdiff.stages.log_ratios import add_log_ratios
 from raftdiff.stages.sampling import sample_candidates
 from raftdiff.stages.scoring import score_groups
@@ -24,7 +25,7 @@ from .previews import draw_previews
 from .prompt_encoding import encode_prompts_ahead
 from .resume import back_up_run, explain_how_to_resume, start_or_resume
 from .round_plans import RoundPlan, plan_rounds
-from .run import Run, RunContext, open_run
+from .run import Run, open_run
 from .time_left import show_time_left
 from .train_stage import update_policy
 
@@ -58,45 +59,44 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
     check_run_format(run.config.folder, has_user_objects=run.has_user_objects)  # before the lock is written
     with explain_how_to_resume(run), open_run(run) as context:
         with explain_new_run(run):
-            first_step = start_or_resume(context, resume=resume)
+            first_step = start_or_resume(run, context, resume=resume)
         with back_up_run(context), run.tracker:
             reports = read_metrics(context.paths.metrics)
             show_time_left(run, reports)
-            encode_prompts_ahead(context, first_round=max(1, len(reports)))
+            encode_prompts_ahead(run, context, first_round=max(1, len(reports)))
             if not reports:
-                reports.append(publishing.publish_base(context, evaluate_base(context)))
-            with publishing.export_if_sampling_fails(context, reports):
-                take_rounds(context, reports, first_step=first_step)
-                with publishing.export_if_evaluation_fails(context, reports):
-                    complete_last_report(context, reports)
-            return publishing.finish_run(context, reports)
+                reports.append(publishing.publish_base(run, context, evaluate_base(run, context)))
+            with publishing.export_if_sampling_fails(run, context, reports):
+                take_rounds(run, context, reports, first_step=first_step)
+                with publishing.export_if_evaluation_fails(run, context, reports):
+                    complete_last_report(run, context, reports)
+            return publishing.finish_run(run, context, reports)
 
 
-def take_rounds(context: RunContext, reports: list[RoundReport], *, first_step: int = 0) -> None:
+def take_rounds(run: Run, context: Context, reports: list[RoundReport], *, first_step: int = 0) -> None:
     """Run the remaining rounds, or until there is a reason to stop.
 
     The report of each new round is appended to `reports`. The first of them resumes at optimizer step `first_step`.
     """
-    for plan in plan_rounds(context, reports, first_step):  # keeps the time limit, stops early, goes back after harm
+    for plan in plan_rounds(run, context, reports, first_step):  # keeps the time limit, stops early, or goes back
         history = RewardHistory.from_reports(reports)
-        samples = sample_round(context, plan, history)
-        groups = score_round(context, plan, samples, history)
-        metrics, num_examples = update_policy(context, plan, groups, history, reports)
+        samples = sample_round(run, context, plan, history)
+        groups = score_round(run, context, plan, samples, history)
+        metrics, num_examples = update_policy(run, context, plan, groups, history, reports)
         report = publishing.summarize_round(
-            context, plan.round, plan.phase, groups, history, num_examples, metrics, base=reports[0].evaluations[0]
+            run, context, plan.round, plan.phase, groups, history, num_examples, metrics, base=reports[0].evaluations[0]
         )
-        report = evaluate_if_due(context, report, reports)
-        report = draw_previews(context, report)
-        publishing.publish_round(context, report, reports)
+        report = evaluate_if_due(run, context, report, reports)
+        report = draw_previews(run, context, report)
+        publishing.publish_round(run, context, report, reports)
         reports.append(report)
 
 
-def sample_round(context: RunContext, plan: RoundPlan, history: RewardHistory) -> list[Sample]:
+def sample_round(run: Run, context: Context, plan: RoundPlan, history: RewardHistory) -> list[Sample]:
     """Call `sample_candidates` with the run's store, unless the algorithm does not sample."""
-    run = context.run
     if not run.algorithm.samples:
         return []
-    with context.learner.use_ema():  # a run that averages its weights also samples with the average
+    with run.get_learner(context).use_ema():  # a run that averages its weights also samples with the average
         return sample_candidates(
             run.policy,
             run.prompts,
@@ -111,9 +111,10 @@ def sample_round(context: RunContext, plan: RoundPlan, history: RewardHistory) -
         )
 
 
-def score_round(context: RunContext, plan: RoundPlan, samples: Sequence[Sample], history: RewardHistory) -> list[Group]:
+def score_round(
+    run: Run, context: Context, plan: RoundPlan, samples: Sequence[Sample], history: RewardHistory
+) -> list[Group]:
     """Call `score_groups` with the run's store, and add the data and log-ratios that the algorithm asks for."""
-    run = context.run
     if not samples:
         return []
     data = [example.sample for example in run.data] if run.algorithm.trains_on == "samples and data" else []
@@ -126,5 +127,5 @@ def score_round(context: RunContext, plan: RoundPlan, samples: Sequence[Sample],
     scored_by_id = {scored.sample.id: scored for group in groups for scored in group.samples}
     candidates = [scored_by_id[sample.id] for sample in (*samples, *data)]  # their order determines their noise
     # A round that resumes has taken steps already, and must select what it selected before them.
-    with context.stage(round, "log-ratio", len(candidates)), context.learner.trainer.use_old_policy():
+    with context.stage(round, "log-ratio", len(candidates)), run.get_learner(context).trainer.use_old_policy():
         return group_scored_samples(add_log_ratios(context, run.policy, candidates, round))

@@ -1,4 +1,4 @@
-"""What a run is built of (`Run`), and where it runs (its context)."""
+"""What a run is built of (`Run`). `open_run` returns where it runs (its `Context`)."""
 
 from __future__ import annotations
 
@@ -15,14 +15,13 @@ from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.run_commands import format_resume
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.layout import RunPaths
 from raftdiff.core.policy import Policy, Sampler
 from raftdiff.core.references import ReferenceReward
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Example, Prompt, Sample
 from raftdiff.reporting.tracking import Tracker
 from raftdiff.runtime.checks import CheckLog
-from raftdiff.runtime.cost_tracker import CostTracker, TimeBudget
+from raftdiff.runtime.cost_tracker import CostTracker
 from raftdiff.runtime.devices.batches import AdaptiveBatcher
 from raftdiff.runtime.processes.distributed import detect_lost_peers
 from raftdiff.runtime.processes.interrupts import StopRequest, handle_stop_signals
@@ -31,14 +30,10 @@ from raftdiff.stages.context import Context, Display, LoggingDisplay
 from raftdiff.stages.evaluate import load_base_samples
 from raftdiff.stages.generation import make_held_out_jobs
 from raftdiff.storage.cache import Cache
-from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.lock import RunLock
-from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.samples import SampleStore
 from raftdiff.training.drift import make_probe_batcher
 from raftdiff.training.learner import Learner
-
-MAX_REPORT_TIME_FRACTION = 0.05  # of a run's time; the report covers all rounds, so it takes longer after each
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -95,6 +90,7 @@ class Run:
     """Whether the model or a reward is an object of the calling program, which the command line cannot load."""
     start_time: float = field(default_factory=time.monotonic)
     """The `time.monotonic()` from which `minutes` counts."""
+    _learner: Learner | None = field(default=None, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "config", fill_rounds(self.config))  # if it is constructed by hand
@@ -136,14 +132,15 @@ class Run:
         """The first guidance scale of evaluations, which decides which round is best."""
         return next(iter(self.config.evaluation.guidance_scales), self.policy.guidance_scale)
 
-    def create_context(self, stop: StopRequest) -> Context:
-        """Return what the stages of this run share in a process."""
+    def create_context(self, stop: StopRequest, lock: RunLock | None = None) -> Context:
+        """Return what the stages of this run share in a process. See `open_run` for one that takes the lock."""
         return Context(
             config=self.config,
             accelerator=self.accelerator,
             batcher=self.batcher,
             display=self.display,
             stop=stop,
+            lock=lock,
             cost_tracker=CostTracker(self._count_work),
             cache_base_images=partial(cache_base_images, self.cache, self.policy) if self.cache else None,
         )
@@ -159,93 +156,49 @@ class Run:
             "scorings": sum(weighted.reward.scorings for weighted in (*self.rewards, *self.held_out_rewards)),
         }
 
+    def get_evaluation_store(self, context: Context) -> SampleStore:
+        """Return the store of the held-out samples at the first guidance scale."""
+        return context.open_evaluation_store(context.folder, self.guidance_scale)
+
+    def get_learner(self, context: Context) -> Learner:
+        """Return the learner of the policy. The first call creates it, and it is kept until `release_learner`."""
+        learner = self._learner or self._create_learner(context)
+        object.__setattr__(self, "_learner", learner)
+        return learner
+
+    def release_learner(self) -> None:
+        """Free the optimizer state and the copies of the trained weights."""
+        object.__setattr__(self, "_learner", None)
+
+    def _create_learner(self, context: Context) -> Learner:
+        config = self.config
+        if self.micro_batch_size:
+            training = config.training.model_copy(update={"micro_batch_size": self.micro_batch_size})
+            config = config.model_copy(update={"training": training})
+        base_samples = self._iter_base_samples(context)
+        return Learner(
+            self.policy, self.algorithm, config, base_samples, accelerator=self.accelerator, batcher=self.batcher
+        )
+
+    def _iter_base_samples(self, context: Context) -> Iterator[Sample]:
+        """Yield the base model's held-out samples. The learner exists before they do, and reads them in a round."""
+        jobs = make_held_out_jobs(self.config, self.held_out)
+        store = self.get_evaluation_store(context)
+        yield from load_base_samples(context, self.policy, jobs, store, self.guidance_scale)
+
     @property
     def resume_hint(self) -> str:
         """The command or the Python call that resumes the run."""
         return f"`{format_resume(self.config, has_user_objects=self.has_user_objects)}`"
 
 
-@dataclass(kw_only=True)
-class RunContext(Context):
-    """The context of a run that trains: it also has the learner, and what writes to the run folder."""
-
-    run: Run
-    checkpoints: CheckpointManager
-    remote_copy: RemoteCopy
-    lock: RunLock | None = None
-    """The lock of the run folder, in the process that writes to it."""
-    report_budget: TimeBudget = field(default_factory=lambda: TimeBudget(MAX_REPORT_TIME_FRACTION))
-    resume_step: int | None = None
-    """If the time limit has cut the current round short, the step from which `resume` completes it."""
-
-    @classmethod
-    def create(cls, run: Run, stop: StopRequest, lock: RunLock | None = None) -> RunContext:
-        """Return the context of a run in this process. See `open_run` for one that takes the lock."""
-        config = run.config
-        return cls(
-            **vars(run.create_context(stop)),
-            run=run,
-            checkpoints=CheckpointManager(config.paths.checkpoints),
-            remote_copy=RemoteCopy(config.folder, config.remote_uri if run.accelerator.is_main_process else None),
-            lock=lock,
-        )
-
-    @property
-    def folder(self) -> Path:
-        """The run folder."""
-        return self.config.folder
-
-    @cached_property
-    def paths(self) -> RunPaths:
-        """The files of the run folder."""
-        return self.config.paths
-
-    @property
-    def evaluation_store(self) -> SampleStore:
-        """The store of the held-out samples at the first guidance scale."""
-        return self.open_evaluation_store(self.folder, self.run.guidance_scale)
-
-    @cached_property
-    def learner(self) -> Learner:
-        """The learner of the policy, created on first use."""
-        run = self.run
-        config = self.config
-        if run.micro_batch_size:
-            training = config.training.model_copy(update={"micro_batch_size": run.micro_batch_size})
-            config = config.model_copy(update={"training": training})
-        base_samples = self._iter_base_samples()
-        return Learner(
-            run.policy, run.algorithm, config, base_samples, accelerator=self.accelerator, batcher=self.batcher
-        )
-
-    def _iter_base_samples(self) -> Iterator[Sample]:
-        """Yield the base model's held-out samples. The learner exists before they do, and reads them in a round."""
-        run = self.run
-        jobs = make_held_out_jobs(run.config, run.held_out)
-        yield from load_base_samples(self, run.policy, jobs, self.evaluation_store, run.guidance_scale)
-
-    def release_learner(self) -> None:
-        """Free the optimizer state and the copies of the trained weights."""
-        vars(self).pop("learner", None)
-
-    def check_lock(self) -> None:
-        """Check that this process still holds the lock, if it took one. Call this before publishing anything.
-
-        Raises:
-            RunLockedError: another process may write to the run folder.
-        """
-        if self.lock is not None:
-            self.lock.check()
-
-
 @contextmanager
-def open_run(run: Run) -> Iterator[RunContext]:
+def open_run(run: Run) -> Iterator[Context]:
     """Context manager that locks the run folder, handles stop signals, offloads frozen models, and logs checks."""
     lock = RunLock(run.config.folder) if run.accelerator.is_main_process else None
     log_checks = run.checks.activate(strict=run.config.strict_checks)
     with lock or nullcontext(), handle_stop_signals() as stop, detect_lost_peers(), run.offloading, log_checks:
-        context = RunContext.create(run, stop, lock)
         try:
-            yield context
+            yield run.create_context(stop, lock)
         finally:
-            context.release_learner()  # the offloaded models return to the GPU next
+            run.release_learner()  # the offloaded models return to the GPU next

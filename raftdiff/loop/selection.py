@@ -9,17 +9,17 @@ import numpy as np
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Example, Group, Sample, ScoredSample
 from raftdiff.functional.selection import compute_mix_counts
+from raftdiff.stages.context import Context
 from raftdiff.stages.generation import make_round_jobs
 from raftdiff.stages.stored_scores import group_scored_samples
 from raftdiff.storage.samples import SampleStore
 
 from .round_plans import RoundPlan
-from .run import Run, RunContext
+from .run import Run
 
 
-def record_and_mix(context: RunContext, plan: RoundPlan, selected: Sequence[Example]) -> Sequence[Example]:
+def record_and_mix(run: Run, context: Context, plan: RoundPlan, selected: Sequence[Example]) -> Sequence[Example]:
     """Store the algorithm's selection, and return it followed by replayed and user-supplied examples."""
-    run = context.run
     if context.is_main:
         context.store.write_selection(plan.round, selected, sampled_round=plan.phase.sampled_round)
     replayed_rounds = range(1, plan.round) if run.config.algorithm.replay else []

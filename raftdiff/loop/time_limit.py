@@ -12,11 +12,12 @@ from collections.abc import Sequence
 
 from raftdiff.core.types import Phase, Prompt, RoundReport
 from raftdiff.runtime.processes.distributed import broadcast
+from raftdiff.stages.context import Context
 from raftdiff.stages.generation import list_stored_jobs, make_round_jobs
 
 from .early_stopping import Decision
 from .folder.checkpointing import save_checkpoint
-from .run import Run, RunContext
+from .run import Run
 from .time_left import MARGIN, count_final_samples, count_interim_samples, estimate_sample_seconds, list_first_looks
 
 MAX_SAMPLING_FRACTION = 0.6  # of the time that is left for a round; training gets the rest
@@ -50,14 +51,13 @@ def stop_if_late(run: Run, reports: Sequence[RoundReport], decision: Decision) -
 
 
 def limit_prompts(
-    context: RunContext, phase: Phase, prompts: list[Prompt], reports: Sequence[RoundReport]
+    run: Run, context: Context, phase: Phase, prompts: list[Prompt], reports: Sequence[RoundReport]
 ) -> list[Prompt]:
     """Return as many of a round's prompts as there is time to sample for. All processes must call this."""
-    run = context.run
     if run.config.minutes is None or not run.algorithm.samples or phase.improve:
         return prompts
     round = phase.sampled_round
-    count = _count_prompts_in_time(context, round, prompts, reports)
+    count = _count_prompts_in_time(run, context, round, prompts, reports)
     if count == len(prompts):
         return prompts
     run.display.log(
@@ -66,28 +66,26 @@ def limit_prompts(
     )
     if round == 1:  # later rounds have the checkpoint of the one before to return to
         with context.stop.deferred():
-            save_checkpoint(context, 0, 0, reports)
+            save_checkpoint(run, context, 0, 0, reports)
     context.resume_step = 0
     return prompts[:count]
 
 
-def pause_training_if_late(context: RunContext, round: int, reports: Sequence[RoundReport], step: int) -> bool:
+def pause_training_if_late(run: Run, context: Context, round: int, reports: Sequence[RoundReport], step: int) -> bool:
     """Return whether training must end after `step` steps, and if so save its state. All processes must call this."""
-    run = context.run
     if get_seconds_left(run, reports) > 0:
         return False
     run.display.log(f"round {round} stops training early, to end within {run.config.minutes:g} minutes")
     if context.resume_step is None:  # otherwise the round lacks prompts, and will train again on all of them
-        save_checkpoint(context, round - 1, step, reports)
+        save_checkpoint(run, context, round - 1, step, reports)
         context.resume_step = step
     return True
 
 
 def _count_prompts_in_time(
-    context: RunContext, round: int, prompts: Sequence[Prompt], reports: Sequence[RoundReport]
+    run: Run, context: Context, round: int, prompts: Sequence[Prompt], reports: Sequence[RoundReport]
 ) -> int:
     """Count the first prompts whose missing samples fit. They include all stored samples, and some new ones."""
-    run = context.run
     jobs = make_round_jobs(run.config, prompts, round)
     stored_ids = {job.id for job in list_stored_jobs(jobs, context.store, round, run.accelerator)}
     available_s = MAX_SAMPLING_FRACTION * max(0.0, get_seconds_left(run, reports))

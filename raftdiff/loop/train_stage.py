@@ -12,6 +12,7 @@ from raftdiff.core.types import Evaluation, Example, Group, RoundReport
 from raftdiff.functional.objectives import compute_base_moments
 from raftdiff.reward_models.scoring import compute_differentiable_reward
 from raftdiff.runtime.processes.distributed import any_process
+from raftdiff.stages.context import Context
 from raftdiff.training.trainer import ImageRewardFn
 
 from . import time_limit
@@ -19,12 +20,13 @@ from .budget import HELD_OUT_LOSS, count_rounds_per_checkpoint, ends_block
 from .evaluation.held_out_loss import compute_held_out_loss
 from .folder.checkpointing import save_checkpoint
 from .round_plans import RoundPlan
-from .run import Run, RunContext
+from .run import Run
 from .selection import record_and_mix, select_without_samples
 
 
 def update_policy(
-    context: RunContext,
+    run: Run,
+    context: Context,
     plan: RoundPlan,
     groups: Sequence[Group],
     history: RewardHistory,
@@ -41,22 +43,21 @@ def update_policy(
     Raises:
         Interrupted: a process was asked to stop. If each round has a checkpoint, one is saved first.
     """
-    run = context.run
-    learner = context.learner
+    learner = run.get_learner(context)
     examples: Sequence[Example] = ()
 
     def start_training(selected: Sequence[Example]) -> Sequence[Example]:
         nonlocal examples
         examples = selected
         if run.algorithm.samples:
-            examples = record_and_mix(context, plan, selected)
+            examples = record_and_mix(run, context, plan, selected)
         num_steps = learner.compute_round_size(len(examples)).num_steps
         context.display.stage(plan.round, "train", num_steps - plan.first_step)
         return examples
 
     def after_step(step: int, metrics: Mapping[str, float]) -> None:
         is_last = step == learner.compute_round_size(len(examples)).num_steps
-        _after_step(context, plan.round, reports, step, metrics, is_last=is_last)
+        _after_step(run, context, plan.round, reports, step, metrics, is_last=is_last)
 
     options: dict[str, Any] = {
         "round": plan.round,
@@ -64,7 +65,7 @@ def update_policy(
         "reward": _make_differentiable_reward(run, reports[0].evaluations[0]),
         "first_step": plan.first_step,
         "after_step": after_step,
-        "should_end": partial(time_limit.pause_training_if_late, context, plan.round, reports),
+        "should_end": partial(time_limit.pause_training_if_late, run, context, plan.round, reports),
     }
     with context.cost_tracker.stage("train"), context.stop.deferred():
         if run.algorithm.samples:
@@ -72,7 +73,7 @@ def update_policy(
         else:
             metrics = learner.train(start_training(select_without_samples(run, plan)), **options)
     if run.held_out_data and not run.algorithm.pairs:
-        metrics[HELD_OUT_LOSS] = compute_held_out_loss(context, plan.round)
+        metrics[HELD_OUT_LOSS] = compute_held_out_loss(run, context, plan.round)
     return metrics, len(examples)
 
 
@@ -87,7 +88,8 @@ def _make_differentiable_reward(run: Run, base: Evaluation) -> ImageRewardFn | N
 
 
 def _after_step(
-    context: RunContext,
+    run: Run,
+    context: Context,
     round: int,
     reports: Sequence[RoundReport],
     step: int,
@@ -97,17 +99,16 @@ def _after_step(
 ) -> None:
     """Show the progress, save a checkpoint if one is due, and stop if a process was asked to."""
     config = context.config
-    algorithm = context.run.algorithm
     save_every = config.training.save_every_steps
-    has_checkpoint_each_round = count_rounds_per_checkpoint(config, algorithm) == 1
+    has_checkpoint_each_round = count_rounds_per_checkpoint(config, run.algorithm) == 1
     # An evaluation or previews may follow the last step of a block, and a stop during them must not repeat it.
     is_evaluated = round % config.evaluation.every == 0 or round == config.rounds
-    is_block_end = is_last and ends_block(config, algorithm, round, is_evaluated) and context.resume_step is None
+    is_block_end = is_last and ends_block(config, run.algorithm, round, is_evaluated) and context.resume_step is None
     context.display.advance(1, metrics)
     # All processes must agree to stop: one that continued alone would wait for the others forever.
     should_stop = any_process(context.accelerator, bool(context.stop))
     if is_block_end or (should_stop and has_checkpoint_each_round) or (save_every and step % save_every == 0):
-        save_checkpoint(context, round - 1, step, reports)
+        save_checkpoint(run, context, round - 1, step, reports)
     if should_stop:
         context.wait_for_everyone()
         if not context.stop:  # only another process received the signal

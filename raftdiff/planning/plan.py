@@ -31,8 +31,8 @@ from raftdiff.loop.budget import (
     get_stop_reason,
     is_preview_due,
 )
-from raftdiff.loop.run import MAX_REPORT_TIME_FRACTION
 from raftdiff.reporting.previews import NUM_PREVIEWS
+from raftdiff.stages.context import MAX_REPORT_TIME_FRACTION
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.training.drift import NUM_PROBE_SAMPLES
 from raftdiff.training.natural_gradient import NUM_FISHER_ROWS, USUAL_FIRST_TRIALS, USUAL_TRIALS, count_fisher_updates

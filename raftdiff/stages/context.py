@@ -13,15 +13,21 @@ from typing import Protocol
 from accelerate import Accelerator
 
 from raftdiff.config.schema import RunConfig
+from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import RoundReport, Sample, StageCost
-from raftdiff.runtime.cost_tracker import CostTracker
+from raftdiff.runtime.cost_tracker import CostTracker, TimeBudget
 from raftdiff.runtime.devices.batches import AdaptiveBatcher
 from raftdiff.runtime.processes.distributed import all_reduce_sum
 from raftdiff.runtime.processes.interrupts import StopRequest
+from raftdiff.storage.checkpoints import CheckpointManager
+from raftdiff.storage.lock import RunLock
+from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
 from raftdiff.verdict.diversity import Signature
 
 logger = logging.getLogger(__name__)
+
+MAX_REPORT_TIME_FRACTION = 0.05  # of a run's time; the report covers all rounds, so it takes longer after each
 
 
 class Display(Protocol):
@@ -79,7 +85,10 @@ BaseImageCache = Callable[["Context", Sequence[Sample], SampleStore, float], Abs
 
 @dataclass(kw_only=True)
 class Context:
-    """Where the stages run: their settings, processes, stores, progress display and stop request."""
+    """Where the stages run: their settings, processes, run folder, progress display and stop request.
+
+    Creating one does not touch the run folder. Copies, such as `quiet`, share the lock and the report budget.
+    """
 
     config: RunConfig
     accelerator: Accelerator
@@ -97,11 +106,46 @@ class Context:
     )
     base_signatures: dict[Path, list[Signature]] = field(default_factory=dict)
     """The signatures of the base model's held-out samples, by the folder of their store."""
+    lock: RunLock | None = None
+    """The lock of the run folder, in the process that writes to it."""
+    report_budget: TimeBudget = field(default_factory=lambda: TimeBudget(MAX_REPORT_TIME_FRACTION))
+    """Limits the time spent on updating report.html between rounds."""
+    resume_step: int | None = None
+    """If the time limit has cut the current round short, the step from which `resume` completes it."""
+
+    @property
+    def folder(self) -> Path:
+        """The run folder."""
+        return self.config.folder
+
+    @property
+    def paths(self) -> RunPaths:
+        """The files of the run folder."""
+        return self.config.paths
 
     @cached_property
     def store(self) -> SampleStore:
         """The store of the rounds' samples and scores, in the run folder."""
-        return SampleStore(self.config.folder)
+        return SampleStore(self.folder)
+
+    @property
+    def checkpoints(self) -> CheckpointManager:
+        """The checkpoints in the run folder."""
+        return CheckpointManager(self.paths.checkpoints)
+
+    @property
+    def remote_copy(self) -> RemoteCopy:
+        """The copy of the run folder at `remote_uri`. It does nothing outside the main process."""
+        return RemoteCopy(self.folder, self.config.remote_uri if self.is_main else None)
+
+    def check_lock(self) -> None:
+        """Check that this process still holds the lock, if it took one. Call this before publishing anything.
+
+        Raises:
+            RunLockedError: another process may write to the run folder.
+        """
+        if self.lock is not None:
+            self.lock.check()
 
     @property
     def is_main(self) -> bool:

@@ -21,7 +21,7 @@ from raftdiff.core.reward import Features, Reward, WeightedReward
 from raftdiff.core.types import Sample
 from raftdiff.loop.evaluation.interim import evaluate_base
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.loop.run import Run, RunContext
+from raftdiff.loop.run import Run
 from raftdiff.reporting.images import view_sample
 from raftdiff.runtime.processes.interrupts import StopRequest
 from raftdiff.stages.generation import make_round_jobs, run_jobs
@@ -93,7 +93,7 @@ def decodings(monkeypatch) -> Decodings:
 
 
 def sample_and_score(run: Run, rewards: Sequence[Reward]) -> tuple[SampleStore, dict[str, torch.Tensor]]:
-    context = RunContext.create(run, StopRequest())
+    context = run.create_context(StopRequest())
     store = context.store
     weighted = [WeightedReward(reward=reward) for reward in rewards]
     jobs = make_round_jobs(run.config, run.prompts, 1)
@@ -127,7 +127,7 @@ def test_run_decodes_each_image_once(tmp_path, decodings, features):
     )
     run = build(config, pipeline=make_tiny_pipeline(), rewards=rewards, display=Display(start_stage))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raftdiff.loop.run.MAX_REPORT_TIME_FRACTION", 1e-9)  # a report after round 1 only
+        patch.setattr("raftdiff.stages.context.MAX_REPORT_TIME_FRACTION", 1e-9)  # a report after round 1 only
         result = run_rounds(replace(run, cache=None))
 
     assert "agreement" in result.reports[2].training
@@ -145,11 +145,12 @@ def test_run_decodes_each_image_once(tmp_path, decodings, features):
 def test_nearest_examples_need_no_decoding(tmp_path, decodings):
     examples = write_examples(tmp_path / "images", 5, RED)
     run = make_pipeline_run(make_tiny_config(tmp_path, references=examples, **TOY_REFERENCE_REWARDS))
-    context = RunContext.create(replace(run, cache=None), StopRequest())
-    evaluate_base(context)
+    run = replace(run, cache=None)
+    context = run.create_context(StopRequest())
+    evaluate_base(run, context)
     assert len(decodings) == NUM_BASELINE_SAMPLES + 4
 
-    samples = context.evaluation_store.read_samples(0)
+    samples = run.get_evaluation_store(context).read_samples(0)
     expected = zip(samples, run.reference_rewards[0].find_nearest(samples), strict=True)
     assert MatchStore(context.folder).read_matches(0) == {sample.id: match for sample, match in expected}
 

@@ -26,7 +26,6 @@ from raftdiff.config.schema import AdapterConfig, TrainingConfig
 from raftdiff.core.errors import ConfigError, DataError, ScoringError
 from raftdiff.core.types import Example, Prompt
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.loop.run import RunContext
 from raftdiff.pipelines.diffusion.memory_savers import offload_components
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.reward_models.function import FunctionReward
@@ -349,7 +348,7 @@ def test_fsdp_llm_run_matches_unsharded(tmp_path, fsdp_environment, algorithm):
 def test_missing_scores_of_other_rank_raise(tmp_path):
     def work() -> None:
         run = make_three_weights_run(make_tiny_config(tmp_path / str(Accelerator().process_index)))
-        context = RunContext.create(run, StopRequest())
+        context = run.create_context(StopRequest())
         samples = [
             replace(sample, id=str(sample.seed)) for sample in run.policy.sample(run.prompts, range(len(run.prompts)))
         ]

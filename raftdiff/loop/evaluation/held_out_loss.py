@@ -12,20 +12,20 @@ from raftdiff.core.policy import Policy
 from raftdiff.core.types import Sample, TrainingNoise
 from raftdiff.functional.seeds import derive_sample_seed
 from raftdiff.loop.budget import HELD_OUT_LOSS, NUM_NOISE_DRAWS
-from raftdiff.loop.run import RunContext
+from raftdiff.loop.run import Run
 from raftdiff.runtime.processes.distributed import all_reduce_mean
+from raftdiff.stages.context import Context
 from raftdiff.storage.sample_shards import read_examples
 
 
 @torch.no_grad()
-def compute_held_out_loss(context: RunContext, round: int) -> float:
+def compute_held_out_loss(run: Run, context: Context, round: int) -> float:
     """Return the mean per-sample loss of the held-out examples, with the same noise in every round.
 
     All processes must call this, and each computes all examples, as sharded weights require.
     """
-    run = context.run
     total = 0.0
-    with context.stage(round, "judge", len(run.held_out_data)), context.learner.use_ema():
+    with context.stage(round, "judge", len(run.held_out_data)), run.get_learner(context).use_ema():
         for index, example in enumerate(run.held_out_data):
             context.stop.check()
             sample = read_examples([example])[0].sample

@@ -12,7 +12,7 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Evaluation, PairedEvaluation
 from raftdiff.functional.intervals import paired_interval
 from raftdiff.functional.seeds import take_evenly
-from raftdiff.loop.run import Run, RunContext
+from raftdiff.loop.run import Run
 from raftdiff.stages.context import Context
 from raftdiff.stages.distances import read_signatures
 from raftdiff.stages.evaluate import evaluate, load_base_signatures
@@ -25,18 +25,18 @@ from .held_out_pairs import add_pair_accuracy
 from .references import record_nearest_examples, set_baselines
 
 
-def evaluate_base(context: RunContext) -> tuple[Evaluation, ...]:
+def evaluate_base(run: Run, context: Context) -> tuple[Evaluation, ...]:
     """Evaluate the base model at each guidance scale."""
-    set_baselines(context.run, context, context.folder)
-    with context.run.policy.reference():
-        return evaluate_round(context, 0)
+    set_baselines(run, context, context.folder)
+    with run.policy.reference():
+        return evaluate_round(run, context, 0)
 
 
-def evaluate_round(context: RunContext, round: int, base: Sequence[Evaluation] = ()) -> tuple[Evaluation, ...]:
+def evaluate_round(run: Run, context: Context, round: int, base: Sequence[Evaluation] = ()) -> tuple[Evaluation, ...]:
     """Evaluate the policy as it is now, with its gains over `base`, which is empty in round 0."""
-    with record_nearest_examples(context, round) as recording:
-        pair = evaluate_interim(context.run, recording, context.folder, round, base)
-    return add_side_metrics(context.run, context, context.folder, round, pair.aligned)
+    with record_nearest_examples(run, context, round) as recording:
+        pair = evaluate_interim(run, recording, context.folder, round, base)
+    return add_side_metrics(run, context, context.folder, round, pair.aligned)
 
 
 def evaluate_interim(

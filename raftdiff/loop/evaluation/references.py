@@ -14,7 +14,7 @@ from raftdiff.core.references import NUM_BASELINE_SAMPLES, ReferenceMatch, Refer
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.references import open_reference
-from raftdiff.loop.run import Run, RunContext
+from raftdiff.loop.run import Run
 from raftdiff.reward_models.scoring import filter_valid, make_batcher
 from raftdiff.runtime.processes.distributed import all_gather
 from raftdiff.stages.context import Context
@@ -74,15 +74,15 @@ def restore_baseline(reward: Reward, run_folder: Path) -> None:
 
 
 @contextmanager
-def record_nearest_examples(context: RunContext, round: int) -> Iterator[Context]:
+def record_nearest_examples(run: Run, context: Context, round: int) -> Iterator[Context]:
     """Context manager that stores the nearest example of each held-out sample, if a reward has examples.
 
     All processes must enter it, and evaluate the round with the context that it yields.
     """
-    if not context.run.reference_rewards:
+    if not run.reference_rewards:
         yield context
         return
-    reward = context.run.reference_rewards[0]
+    reward = run.reference_rewards[0]
     batcher = make_batcher(reward, context.config.sampling.batch_size)
     local_matches: dict[str, ReferenceMatch] = {}
 

@@ -9,24 +9,24 @@ import torch
 
 from raftdiff.config.loading import dump_saved_config
 from raftdiff.core.types import RoundReport
-from raftdiff.loop.run import Run, RunContext
+from raftdiff.loop.run import Run
 from raftdiff.reporting.model_card import PATH_PLACEHOLDER
 from raftdiff.runtime.processes.sharding import should_shard
+from raftdiff.stages.context import Context
 from raftdiff.storage.checkpoints import Checkpoint
 from raftdiff.verdict.faults import choose_export_round, choose_rollback_round
 from raftdiff.verdict.history import History
 
 
-def save_checkpoint(context: RunContext, round: int, step: int, reports: Sequence[RoundReport]) -> None:
+def save_checkpoint(run: Run, context: Context, round: int, step: int, reports: Sequence[RoundReport]) -> None:
     """Save a checkpoint after `round` finished rounds and `step` optimizer steps of the next one.
 
     All processes must call this, because sharded state has to be gathered. The main process writes the files.
     """
-    run = context.run
     costs = context.sum_costs() if step else ()  # those of finished rounds are in their reports
     if not context.is_main and not should_shard(run.accelerator):
         return
-    state = context.learner.state()
+    state = run.get_learner(context).state()
     if not context.is_main:
         return
 
@@ -54,9 +54,9 @@ def save_checkpoint(context: RunContext, round: int, step: int, reports: Sequenc
     context.checkpoints.save(round, step, state, meta, rounds_to_keep, extra_files, keep_step=keep_step)
 
 
-def restore_learner(context: RunContext, checkpoint: Checkpoint) -> None:
+def restore_learner(run: Run, context: Context, checkpoint: Checkpoint) -> None:
     """Restore the adapter and the rest of the training state."""
-    context.learner.load_state({name: checkpoint.tensors(name) for name in checkpoint.meta["parts"]})
+    run.get_learner(context).load_state({name: checkpoint.tensors(name) for name in checkpoint.meta["parts"]})
 
 
 def _list_needed_rounds(run: Run, reports: Sequence[RoundReport]) -> list[int]:

@@ -20,10 +20,11 @@ from raftdiff.core.errors import ChangedRunError, DataError, ResumeError, Weight
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Sample
-from raftdiff.loop.run import Run, RunContext
+from raftdiff.loop.run import Run
 from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.checks import Check, report_check
 from raftdiff.runtime.processes.distributed import all_gather, broadcast
+from raftdiff.stages.context import Context
 from raftdiff.stages.generation import make_held_out_jobs
 from raftdiff.storage.checksums import CHECKSUM_PLACEHOLDER, add_checksum, read_verified
 from raftdiff.storage.files import write_file
@@ -157,11 +158,12 @@ def load_fingerprints(folder: Path) -> dict[str, str] | None:
         return None
 
 
-def check_fingerprints(context: RunContext, fingerprints: Mapping[str, str], *, started: bool) -> None:
+def check_fingerprints(run: Run, context: Context, fingerprints: Mapping[str, str], *, started: bool) -> None:
     """Compare the inputs of each process with those that the run started with. All processes must call this.
 
     Args:
-        context: that of the run.
+        run: the objects of the run.
+        context: where it runs.
         fingerprints: the result of `compute_fingerprints` in this process.
         started: whether the run folder has a run. If not, the inputs of the main process are the reference.
 
@@ -170,7 +172,7 @@ def check_fingerprints(context: RunContext, fingerprints: Mapping[str, str], *, 
     """
     reference: Mapping[str, str] = {}
     if context.is_main:
-        reference = _recorded_fingerprints(context) if started else fingerprints
+        reference = _recorded_fingerprints(run, context) if started else fingerprints
     reference = broadcast(context.accelerator, reference)
     changed = _changed_names(reference, fingerprints)
     changed = sorted(all_gather(dict.fromkeys(changed)))
@@ -246,7 +248,7 @@ def check_same_examples(run: Run) -> None:
         )
 
 
-def _recorded_fingerprints(context: RunContext) -> dict[str, str]:
+def _recorded_fingerprints(run: Run, context: Context) -> dict[str, str]:
     """Return the recorded fingerprints. If they are lost, the stored samples still show the prompts."""
     recorded = load_fingerprints(context.folder)
     if recorded is not None:
@@ -260,16 +262,16 @@ def _recorded_fingerprints(context: RunContext) -> dict[str, str]:
         return {}
     if not reports:
         return {}
-    samples = context.evaluation_store.list_samples(0)
+    samples = run.get_evaluation_store(context).list_samples(0)
     if len(samples) != count_samples(reports[0].evaluations[0]):  # some are lost
         return {}
     stored_ids = {sample.prompt.id for sample in samples}
-    if stored_ids == {job.prompt.id for job in make_held_out_jobs(context.config, context.run.held_out)}:
+    if stored_ids == {job.prompt.id for job in make_held_out_jobs(context.config, run.held_out)}:
         return {}
     return {EVALUATION_PROMPTS: _hash(sorted(stored_ids))}
 
 
-def check_rewards_unchanged(context: RunContext) -> None:
+def check_rewards_unchanged(run: Run, context: Context) -> None:
     """Score some stored samples of the base model again, and compare. All processes must call this.
 
     Raises:
@@ -280,10 +282,10 @@ def check_rewards_unchanged(context: RunContext) -> None:
         return
     checks: dict[str, Check] = {}
     if context.is_main:
-        store = context.evaluation_store
+        store = run.get_evaluation_store(context)
         stored_scores = store.read_scores(0)
         samples = store.list_samples(0) if stored_scores else []
-        for weighted in (*context.run.rewards, *context.run.held_out_rewards):
+        for weighted in (*run.rewards, *run.held_out_rewards):
             reward = weighted.reward
             check = _compare_scores(reward, samples, stored_scores.get(reward.name, {}), context.config)
             if check is not None:

@@ -7,15 +7,16 @@ from collections.abc import Sequence
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import RoundReport
 from raftdiff.loop.budget import count_rounds_per_checkpoint
-from raftdiff.loop.run import RunContext
+from raftdiff.loop.run import Run
+from raftdiff.stages.context import Context
 
 
-def discard_old_samples(context: RunContext, reports: Sequence[RoundReport], *, first_round: int = 1) -> None:
+def discard_old_samples(run: Run, context: Context, reports: Sequence[RoundReport], *, first_round: int = 1) -> None:
     """Delete the samples from `first_round` on that neither a kept checkpoint needs nor `keep_samples` keeps."""
     keep = context.config.keep_samples
-    if keep == "all" or not context.run.algorithm.samples:
+    if keep == "all" or not run.algorithm.samples:
         return
-    for sampled_round in range(first_round, find_first_needed_round(context, reports)):
+    for sampled_round in range(first_round, find_first_needed_round(run, context, reports)):
         selecting_rounds = [report.round for report in reports[1:] if report.phase.sampled_round == sampled_round]
         if not selecting_rounds or not context.store.shards(sampled_round):
             continue
@@ -25,10 +26,10 @@ def discard_old_samples(context: RunContext, reports: Sequence[RoundReport], *, 
             context.display.log(f"round {sampled_round} keeps all its samples: its selection cannot be read")
 
 
-def find_first_needed_round(context: RunContext, reports: Sequence[RoundReport]) -> int:
+def find_first_needed_round(run: Run, context: Context, reports: Sequence[RoundReport]) -> int:
     """Return the first round whose samples are needed to resume from the oldest of the recent checkpoints."""
     if len(reports) <= 1:
         return 1
-    num_recent_rounds = context.checkpoints.keep * count_rounds_per_checkpoint(context.config, context.run.algorithm)
+    num_recent_rounds = context.checkpoints.keep * count_rounds_per_checkpoint(context.config, run.algorithm)
     oldest_checkpoint_round = max(1, len(reports) - num_recent_rounds)
     return reports[oldest_checkpoint_round].phase.sampled_round

@@ -17,7 +17,7 @@ from raftdiff.core.reward_history import RewardHistory
 from raftdiff.core.types import Evaluation, Example, Group, Phase, RoundReport, Sample, ScoredSample
 from raftdiff.functional.objectives import compute_evaluation_scores
 from raftdiff.loop.budget import count_rounds_per_checkpoint, ends_block, get_stop_reason
-from raftdiff.loop.run import Run, RunContext
+from raftdiff.loop.run import Run
 from raftdiff.loop.time_left import show_time_left
 from raftdiff.reporting.model_card import (
     build_modelspec,
@@ -31,6 +31,7 @@ from raftdiff.reporting.sidecars import remove_sidecars, write_sidecars
 from raftdiff.reporting.tracking import Tracker
 from raftdiff.runtime.cost_tracker import count_training_passes
 from raftdiff.runtime.devices.batches import group_indices
+from raftdiff.stages.context import Context
 from raftdiff.storage.files import remove, write_file
 from raftdiff.storage.manifests import publish_folder
 from raftdiff.storage.metrics import append_metrics, find_comfyui_lora, flatten_metrics
@@ -50,7 +51,8 @@ MAX_TRUNCATED_FRACTION = 0.5  # of the held-out texts; above it, a warning is lo
 
 
 def summarize_round(
-    context: RunContext,
+    run: Run,
+    context: Context,
     round: int,
     phase: Phase,
     groups: Sequence[Group],
@@ -63,7 +65,6 @@ def summarize_round(
 
     The costs since the last report are collected and reset. `base` sets the scale of the combined reward.
     """
-    run = context.run
     if run.algorithm.trains_on == "samples and data":
         groups = _exclude_user_data(groups, run.data)  # the round did not generate it
     all_samples: list[ScoredSample] = []
@@ -80,7 +81,7 @@ def summarize_round(
         failed=len(all_samples) - len(scored_samples) - num_invalid,
         skipped=num_invalid,
         selected=num_examples,
-        rewards=_compute_reward_means(context, scored_samples, base) if scored_samples else {},
+        rewards=_compute_reward_means(run, scored_samples, base) if scored_samples else {},
         training=training,
         costs=context.collect_costs(),
         phase=phase,
@@ -98,14 +99,12 @@ def _exclude_user_data(groups: Sequence[Group], data: Sequence[Example]) -> list
     return filtered
 
 
-def _compute_reward_means(
-    context: RunContext, scored_samples: Sequence[ScoredSample], base: Evaluation
-) -> dict[str, float]:
+def _compute_reward_means(run: Run, scored_samples: Sequence[ScoredSample], base: Evaluation) -> dict[str, float]:
     means = {}
     for name in dict.fromkeys(name for scored in scored_samples for name in scored.scores):
         values = [scored.scores[name] for scored in scored_samples if name in scored.scores]
         means[name] = float(np.mean(values))
-    reward_N = _combine_as_in_evaluations(context, scored_samples, base)
+    reward_N = _combine_as_in_evaluations(run, scored_samples, base)
     by_prompt = group_indices(scored.sample.prompt.id for scored in scored_samples)
     means["reward"] = float(reward_N.mean())
     means["best_of_group"] = float(np.mean([float(reward_N[indices].max()) for indices in by_prompt]))
@@ -115,21 +114,22 @@ def _compute_reward_means(
     return means
 
 
-def _combine_as_in_evaluations(context: RunContext, samples: Sequence[ScoredSample], base: Evaluation) -> torch.Tensor:
+def _combine_as_in_evaluations(run: Run, samples: Sequence[ScoredSample], base: Evaluation) -> torch.Tensor:
     """Return combined rewards [N] on the scale of all rounds. Those that selection ranks by can have a mean of 0."""
-    weights = context.run.reward_weights
+    weights = run.reward_weights
     values = {name: torch.tensor([scored.scores.get(name, math.nan) for scored in samples]) for name in weights}
     inapplicable = {name: value_N.isnan() for name, value_N in values.items()}
-    scores = compute_evaluation_scores(values, weights, context.config.combine, base=base, inapplicable=inapplicable)
+    scores = compute_evaluation_scores(values, weights, run.config.combine, base=base, inapplicable=inapplicable)
     return scores["reward"]
 
 
 # -- after each round -------------------------------------------------------------------------------------------------
 
 
-def publish_base(context: RunContext, evaluations: tuple[Evaluation, ...]) -> RoundReport:
+def publish_base(run: Run, context: Context, evaluations: tuple[Evaluation, ...]) -> RoundReport:
     """Record the base model's evaluations as round 0, and return its report. All processes must call this."""
     report = summarize_round(
+        run,
         context,
         0,
         Phase(sampled_round=0),
@@ -142,21 +142,20 @@ def publish_base(context: RunContext, evaluations: tuple[Evaluation, ...]) -> Ro
     report = replace(report, evaluations=evaluations)
     if context.is_main:
         append_metrics(context.paths.metrics, report)
-        _log_to_tracker(context.run.tracker, report, context.evaluation_store)
+        _log_to_tracker(run.tracker, report, run.get_evaluation_store(context))
     if context.config.evaluation.early_stopping:  # the run may go back to the base model
         with context.stop.deferred():
-            save_checkpoint(context, 0, 0, [report])
-    display_round(context.run, report)
+            save_checkpoint(run, context, 0, 0, [report])
+    display_round(run, report)
     return report
 
 
-def publish_round(context: RunContext, report: RoundReport, earlier: Sequence[RoundReport]) -> None:
+def publish_round(run: Run, context: Context, report: RoundReport, earlier: Sequence[RoundReport]) -> None:
     """Write the LoRA and the metrics of a round, then the checkpoint that commits it. All processes must call this.
 
     A small round has a LoRA and a checkpoint only if it ends a block (`count_block_rounds`) or the run.
-    report.html is updated too, within the time that `RunContext.report_budget` allows. `finish_run` always writes it.
+    report.html is updated too, within the time that `Context.report_budget` allows. `finish_run` always writes it.
     """
-    run = context.run
     reports = [*earlier, report]
     is_last = get_stop_reason(run.config, reports, count_training_passes(reports)) is not None
     is_block_end = is_last or ends_block(run.config, run.algorithm, report.round, bool(report.evaluations))
@@ -165,18 +164,18 @@ def publish_round(context: RunContext, report: RoundReport, earlier: Sequence[Ro
         if context.is_main:
             context.check_lock()
             if is_block_end:
-                save_round_lora(context, report.round)
+                save_round_lora(run, context, report.round)
             append_metrics(context.paths.metrics, report)
         if is_block_end or rounds_per_checkpoint == 1:
-            save_checkpoint(context, report.round, 0, reports)
+            save_checkpoint(run, context, report.round, 0, reports)
 
     if context.is_main:
-        discard_old_samples(context, reports, first_round=find_first_needed_round(context, earlier))
+        discard_old_samples(run, context, reports, first_round=find_first_needed_round(run, context, earlier))
         if context.report_budget.is_available:
             with context.report_budget.spend(), _log_write_errors("the report", run.display.log):
                 result = _build_result(run, reports)
-                write_run_report(result, context.store, context.evaluation_store, warn=run.display.log)
-        _log_to_tracker(run.tracker, report, context.evaluation_store)
+                write_run_report(result, context.store, run.get_evaluation_store(context), warn=run.display.log)
+        _log_to_tracker(run.tracker, report, run.get_evaluation_store(context))
         context.remote_copy.update()
     context.wait_for_everyone()
 
@@ -188,19 +187,18 @@ def publish_round(context: RunContext, report: RoundReport, earlier: Sequence[Ro
             run.display.log(f"round {report.round} is {fault.kind}: {fault.reason}")
 
 
-def save_round_lora(context: RunContext, round: int) -> None:
+def save_round_lora(run: Run, context: Context, round: int) -> None:
     """Write the policy's LoRA as that of a round, in the main process. Whole models are kept only in checkpoints."""
-    run = context.run
     if not context.is_main or run.config.adapter.method == "full":
         return
     meta = {"round": round, "fingerprint": run.policy.fingerprint()}
-    with publish_folder(context.paths.round_lora(round), meta=meta) as staging, context.learner.use_ema():
+    with publish_folder(context.paths.round_lora(round), meta=meta) as staging, run.get_learner(context).use_ema():
         run.policy.save(staging, build_provenance(run.config, run.data, run.initial_tags))
         for file in staging.rglob("*.safetensors"):
             sort_header(file)
 
 
-def republish_round(context: RunContext, report: RoundReport, earlier: Sequence[RoundReport]) -> None:
+def republish_round(run: Run, context: Context, report: RoundReport, earlier: Sequence[RoundReport]) -> None:
     """Replace the metrics and the checkpoint of the last round. All processes must call this."""
     context.wait_for_everyone()  # the others may still be reading the checkpoint
     if context.is_main:
@@ -208,7 +206,7 @@ def republish_round(context: RunContext, report: RoundReport, earlier: Sequence[
         lines = context.paths.metrics.read_bytes().splitlines(keepends=True)
         write_file(context.paths.metrics, b"".join(lines[:-1]))
         append_metrics(context.paths.metrics, report)
-    save_checkpoint(context, report.round, 0, [*earlier, report])
+    save_checkpoint(run, context, report.round, 0, [*earlier, report])
     context.wait_for_everyone()  # the others read the checkpoint next
 
 
@@ -244,19 +242,19 @@ def _log_to_tracker(tracker: Tracker, report: RoundReport, evaluation_store: Sam
 
 
 @contextmanager
-def export_if_sampling_fails(context: RunContext, reports: Sequence[RoundReport]) -> Iterator[None]:
+def export_if_sampling_fails(run: Run, context: Context, reports: Sequence[RoundReport]) -> Iterator[None]:
     """Context manager that exports the best round so far if the model generates NaN, as a resume would fail too."""
     try:
         yield
     except SamplingError as error:
         if not any(report.evaluations for report in reports[1:]):
             raise
-        result = finish_run(context, reports, failed_stage="sample")
+        result = finish_run(run, context, reports, failed_stage="sample")
         raise SamplingError(f"{error}. Round {result.exported.round} is exported to {result.lora_path}") from error
 
 
 @contextmanager
-def export_if_evaluation_fails(context: RunContext, reports: Sequence[RoundReport]) -> Iterator[None]:
+def export_if_evaluation_fails(run: Run, context: Context, reports: Sequence[RoundReport]) -> Iterator[None]:
     """Context manager that exports the best round if the last evaluation does not fit, or a reward fails in it."""
     try:
         yield
@@ -265,13 +263,15 @@ def export_if_evaluation_fails(context: RunContext, reports: Sequence[RoundRepor
         is_shared = isinstance(error, ScoringError) and error.in_all_processes  # or others may still be evaluating
         if not (is_alone or is_shared) or not any(report.evaluations for report in reports[1:]):
             raise
-        result = finish_run(context, reports, failed_stage="evaluate")
+        result = finish_run(run, context, reports, failed_stage="evaluate")
         raise type(error)(
             f"{error}. Round {result.exported.round} is exported to {result.lora_path}, without the last evaluation"
         ) from error
 
 
-def finish_run(context: RunContext, reports: Sequence[RoundReport], *, failed_stage: str | None = None) -> Result:
+def finish_run(
+    run: Run, context: Context, reports: Sequence[RoundReport], *, failed_stage: str | None = None
+) -> Result:
     """Load the best round's adapter into the policy, export it, and write the report. All processes must call this.
 
     The manifest of the adapter records `failed_stage`, the stage whose error ends the run.
@@ -279,7 +279,6 @@ def finish_run(context: RunContext, reports: Sequence[RoundReport], *, failed_st
     Returns:
         The result. In the main process, its `notes` list any problems with the export, model card and report.
     """
-    run = context.run
     run.display.stage(reports[-1].round, "export", 3)
     result = _build_result(run, reports)
     if result.exported.round:  # otherwise no round was evaluated, and the policy keeps its adapter
@@ -291,12 +290,12 @@ def finish_run(context: RunContext, reports: Sequence[RoundReport], *, failed_st
     if context.is_main:
         context.check_lock()
         # The folder `lora` comes second, because it marks the run as finished.
-        result = replace(result, comfyui_path=_export_for_comfyui(context, result.exported.round, notes.append))
+        result = replace(result, comfyui_path=_export_for_comfyui(run, context, result.exported.round, notes.append))
         run.display.advance()
-        notes += _export_adapter(run, result, context.evaluation_store, failed_stage)
+        notes += _export_adapter(run, result, run.get_evaluation_store(context), failed_stage)
         run.display.advance()
         with _log_write_errors("the report", notes.append):
-            write_run_report(result, context.store, context.evaluation_store, warn=run.display.log)
+            write_run_report(result, context.store, run.get_evaluation_store(context), warn=run.display.log)
         run.display.advance()
         for note in notes:
             run.display.log(note)
@@ -318,9 +317,8 @@ def _log_write_errors(description: str, log: Callable[[str], None]) -> Iterator[
         log(f"{description} could not be written: {type(error).__name__}: {truncate(str(error))}")
 
 
-def _export_for_comfyui(context: RunContext, round: int, warn: Callable[[str], None]) -> Path | None:
+def _export_for_comfyui(run: Run, context: Context, round: int, warn: Callable[[str], None]) -> Path | None:
     """Write the policy's LoRA as the run's file for ComfyUI, and return that, or None if there is none."""
-    run = context.run
     if not run.policy.has_comfyui_format:
         return None
     target = context.paths.comfyui_lora
@@ -328,7 +326,7 @@ def _export_for_comfyui(context: RunContext, round: int, warn: Callable[[str], N
     written = None
     with _log_write_errors("the file for ComfyUI", warn):
         metadata = build_provenance(run.config, run.data, run.initial_tags)
-        samples = context.evaluation_store.list_samples(round)
+        samples = run.get_evaluation_store(context).list_samples(round)
         metadata |= build_modelspec(run.config, samples)
         with publish_safetensors(target) as staged:
             skipped_layers = run.policy.save_for_comfyui(staged, metadata)

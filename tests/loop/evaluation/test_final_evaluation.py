@@ -331,8 +331,10 @@ def test_trainer_is_freed_before_offloaded_models_return(tmp_path):
         yield
         assert trainer() is None
 
-    with open_run(replace(make_run(configure(tmp_path)), offloading=offloading())) as context:
-        trainer = weakref.ref(context.learner.trainer)
+    run = replace(make_run(configure(tmp_path)), offloading=offloading())
+    with open_run(run) as context:
+        trainer = weakref.ref(run.get_learner(context).trainer)
+        assert trainer() is run.get_learner(context.quiet).trainer
 
 
 def test_open_result_at_the_full_size_takes_more_seeds(tmp_path):

@@ -18,6 +18,7 @@ from raftdiff.assembly.rewards import assign_reward_names, list_weighted_rewards
 from raftdiff.config.loading import parse_config, validate_settings
 from raftdiff.config.paths import find_unused_name
 from raftdiff.config.schema import ModelConfig, RunConfig
+from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError, short_repr
 from raftdiff.core.registry import model_path
 from raftdiff.core.reward import Reward
@@ -122,6 +123,11 @@ def align(
         raise ConfigError(f"align(): {option}=True needs the name=... of the run")
     if resume and overwrite:
         raise ConfigError("align(): resume=True continues a run and overwrite=True deletes it: set only one of them")
+    if isinstance(settings.get("algorithm"), Algorithm):  # a run could not tell its defaults from the user's choices
+        raise ConfigError(
+            "align(): algorithm takes a name or settings, not an object, so that the default recipe fills in the rest: "
+            'pass algorithm="raft", or algorithm={"name": "raft", "options": {...}}'
+        )
     from raftdiff.pipelines.diffusion.prompts.arguments import list_image_arguments
     from raftdiff.pipelines.language.model import LanguageModel
     from raftdiff.pipelines.lora.apply import remove_policy_lora

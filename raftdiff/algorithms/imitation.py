@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import field, replace
+from dataclasses import replace
 from itertools import cycle
 from typing import NamedTuple, cast
 
@@ -52,16 +52,19 @@ class Rows(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Imitation(Algorithm):
-    """Base class of algorithms whose rewards select and weight samples, and do not enter the loss."""
+    """Base class of algorithms whose rewards select and weight samples, and do not enter the loss.
 
-    baseline: bool = field()  # without the default that it would inherit
+    The defaults of the fields are the papers'. A run takes its own from raftdiff/config/recipes.py.
+    """
+
+    baseline: bool = False
     """Images only. Also train away from worse samples of the same prompt, so that selecting at random has no expected
     gradient. Runs on images turn it on unless they have a teacher or no sample to spare. `false` is the paper's."""
     reference_weight: UnitInterval = 0.0
     """With `baseline`, how strongly each round is drawn back towards the base model, from 0 to 1. What the rewards do
     not keep asking for then fades, instead of adding up. Costs a forward pass of each loser. Runs with another
     optimizer than `kfac` take 0.2."""
-    keep_ties: bool
+    keep_ties: bool = True
     """Also train on samples that are tied for the lowest reward, such as those of a prompt whose samples all score the
     same. Runs with a teacher turn it on. `true` is the paper's."""
 

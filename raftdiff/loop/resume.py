@@ -91,6 +91,7 @@ def start_or_resume(run: Run, context: Context, *, resume: bool) -> int:
     """
     folder = context.folder
     _check_folder(run, context, resume=resume)
+    _warn_if_baseline_is_lost(run)
     started = context.paths.has_run
     if resume and not started:
         raise ResumeError(f"{folder} contains no run to resume: config.yaml is missing")
@@ -130,6 +131,15 @@ def _check_folder(run: Run, context: Context, *, resume: bool) -> None:
             with wrap_os_errors(folder):
                 restore_replaced_folders(folder)
     context.wait_for_everyone()  # all processes must find the same checkpoints
+
+
+def _warn_if_baseline_is_lost(run: Run) -> None:
+    """Warn if the algorithm of a built run was replaced with one without its baseline, such as a bare `Raft()`."""
+    if run.config.algorithm.options.get("baseline") is True and not run.algorithm.baseline:
+        logger.warning(
+            "algorithm.options.baseline is true, but the run's algorithm has no baseline: keep the algorithm that "
+            "`raftdiff.build` returns for the default recipe, or build the run with `baseline: false`"
+        )
 
 
 def _check_inputs(run: Run, context: Context, checkpoint: Checkpoint | None, *, started: bool) -> dict[str, str]:

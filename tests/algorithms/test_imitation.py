@@ -7,12 +7,18 @@ from dataclasses import replace
 
 import pytest
 
+from raftdiff.algorithms.raft import Raft
+from raftdiff.algorithms.rest import Rest
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.assembly.resolve import resolve
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
+from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import USER_DATA_PREFIX, Example, Group, Phase, Prompt, Sample, ScoredSample
+from raftdiff.loop.rounds import run_rounds
 from support.algorithms import make_raft, make_rest
+from support.align import align
+from support.tiny_runs import make_pipeline_run, make_tiny_config
 
 
 def make_group(text: str, *rewards: float) -> Group:
@@ -89,3 +95,23 @@ def test_default_options_follow_the_modality_and_the_teacher(name, modality, set
     algorithm = build_algorithm(resolve(config))
     assert algorithm.baseline == baseline
     assert algorithm.keep_ties == keep_ties
+
+
+@pytest.mark.parametrize("modality", ["image", "text"])
+@pytest.mark.parametrize(("name", "algorithm_class"), [("raft", Raft), ("rest", Rest)])
+def test_bare_algorithm_is_the_papers_form(name, algorithm_class, modality):
+    algorithm = {"name": name, "options": {"baseline": False, "keep_ties": True}}
+    config = RunConfig.model_validate({"model": {"modality": modality}, "algorithm": algorithm})
+    assert algorithm_class() == build_algorithm(config)
+
+
+def test_align_rejects_an_algorithm_object(tmp_path):
+    with pytest.raises(ConfigError, match='algorithm="raft"'):
+        align("shapes", ["a red circle"], algorithm=Raft(), output=str(tmp_path))
+
+
+@pytest.mark.integration
+def test_run_warns_if_a_bare_raft_replaces_its_recipe(tmp_path, caplog):
+    run = make_pipeline_run(make_tiny_config(tmp_path, rounds=1, algorithm={"options": {"baseline": True}}))
+    run_rounds(replace(run, algorithm=Raft()))
+    assert "algorithm.options.baseline" in caplog.text

@@ -35,10 +35,13 @@ def test_resolved_settings_are_complete_and_survive_saving(algorithm, modality):
 
 @pytest.mark.parametrize("settings", [{}, {"model": {"modality": "text"}}, {"references": "images"}])
 @pytest.mark.parametrize("algorithm", ALGORITHMS.names())
-def test_option_in_a_recipe_has_no_default_in_its_class(algorithm, settings):
+def test_option_in_a_recipe_has_no_default_in_its_class_but_the_papers(algorithm, settings):
     algorithm_class = ALGORITHMS.load(algorithm)
     recipe = algorithm_class.recipe(recipes.fill_rounds(RunConfig(algorithm=algorithm, **settings)))
-    assert not recipe.keys() & list_default_options(algorithm_class).keys()
+    # These have the papers' values in the class, which must never reach a run.
+    paper_options = {"raft": ["baseline", "keep", "keep_ties"], "rest": ["baseline", "keep_ties"]}.get(algorithm, [])
+    in_both = recipe.keys() & list_default_options(algorithm_class).keys()
+    assert in_both == {f"algorithm.options.{name}" for name in paper_options}
 
 
 def test_setting_in_a_recipe_has_no_default_in_the_schema():

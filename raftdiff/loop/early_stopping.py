@@ -121,7 +121,7 @@ def compute_next_phase(run: Run, reports: Sequence[RoundReport], decision: Decis
 
 def go_back(run: Run, context: Context, decision: Decision, phase: Phase) -> None:
     """Restore the round of a decision, before the round with this phase. All processes must call this."""
-    restore_learner(run, context, context.checkpoints.load(decision.round))
+    restore_learner(run, context, run.checkpoints.load(decision.round))
     origin = f"round {decision.round}" if decision.round else "the base model"
     action = f"going back to {origin}, with {phase.lr_scale:g} times the step size"
     context.display.log(f"round {phase.sampled_round - 1}: {decision.reason}; {action}")

@@ -52,7 +52,7 @@ def complete_last_report(run: Run, context: Context, reports: list[RoundReport])
         return time_limit.get_seconds_left_after(run, reports, num_samples) >= 0
 
     run.release_learner()  # larger images need its memory
-    run.policy.load_adapter(load_export_adapter(context.checkpoints.load(chosen.round)))
+    run.policy.load_adapter(load_export_adapter(run.checkpoints.load(chosen.round)))
     parts = FinalEvaluation.of_run(run, context, context.folder, chosen.round)
     for part, pair in parts.take_remaining_looks(final, has_time_for, partial(show_final_time_left, run, reports)):
         last = reports[-1]
@@ -67,7 +67,7 @@ def _evaluate_last_round(run: Run, context: Context, reports: Sequence[RoundRepo
     """Evaluate the last round, which was published without an evaluation, and publish it again."""
     last = reports[-1]
     # The policy may be some steps into the next round.
-    restore_learner(run, context, context.checkpoints.load(last.round))
+    restore_learner(run, context, run.checkpoints.load(last.round))
     report = _add_evaluations(run, context, last, reports[0])
     save_round_lora(run, context, last.round)
     republish_round(run, context, report, reports[:-1])

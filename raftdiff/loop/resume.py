@@ -100,7 +100,7 @@ def start_or_resume(run: Run, context: Context, *, resume: bool) -> int:
     if checkpoint is None or checkpoint.round < run.config.rounds:
         probe_servers(run)
         run_trial_step(run)  # before config.yaml exists, so that a corrected run can start in the same folder
-    provisional = context.checkpoints.load_provisional()
+    provisional = run.checkpoints.load_provisional()
     costs = [] if checkpoint is None else _read_unreported_costs(context, checkpoint, provisional)
     context.wait_for_everyone()  # no process writes before all have read
 
@@ -123,10 +123,10 @@ def _check_folder(run: Run, context: Context, *, resume: bool) -> None:
     check_shared_folder(context.accelerator, folder.parent)  # a `Run` need not come from `build`
     check_writable(files=paths.files, folders=paths.folders)
     if not resume:
-        context.remote_copy.check_new(_format_remote_resume(run))
+        run.remote_copy.check_new(_format_remote_resume(run))
         check_unused(folder)
     else:
-        context.remote_copy.check_not_ahead(_format_remote_resume(run))
+        run.remote_copy.check_not_ahead(_format_remote_resume(run))
         if context.is_main:
             with wrap_os_errors(folder):
                 restore_replaced_folders(folder)
@@ -192,21 +192,21 @@ def _restore_checkpoint(run: Run, context: Context, checkpoint: Checkpoint, cost
 
 
 @contextmanager
-def back_up_run(context: Context) -> Iterator[None]:
+def back_up_run(run: Run, context: Context) -> Iterator[None]:
     """Context manager that uploads the run folder to `remote_uri` before and after its block, even if that fails.
 
     Raises:
         OutageError: the block has finished, but the object store stayed unreachable.
     """
-    context.remote_copy.update()  # warns of a URI that is not writable before the first round
+    run.remote_copy.update()  # warns of a URI that is not writable before the first round
     try:
         yield
     except BaseException:
         with context.stop.deferred():
-            context.remote_copy.update()  # an interrupted run has no time for retries
+            run.remote_copy.update()  # an interrupted run has no time for retries
         raise
     try:
-        context.remote_copy.update(required=True)  # no later update makes up for this one
+        run.remote_copy.update(required=True)  # no later update makes up for this one
     except OutageError as error:
         raise OutageError(f"the LoRA is in {context.paths.lora}, but its copy is incomplete: {error}") from error
 
@@ -255,7 +255,7 @@ def _format_remote_resume(run: Run) -> str:
 
 def _find_checkpoint_to_resume(run: Run, context: Context) -> Checkpoint | None:
     """Find the newest checkpoint that the run can resume from. None means to start from the base model."""
-    checkpoint, skip_messages = context.checkpoints.load_latest(skip_provisional=True)
+    checkpoint, skip_messages = run.checkpoints.load_latest(skip_provisional=True)
     _check_settings(run, checkpoint)
     for message in skip_messages:
         run.display.log(message)
@@ -265,9 +265,9 @@ def _find_checkpoint_to_resume(run: Run, context: Context) -> Checkpoint | None:
         if reason:
             run.display.log(f"round {checkpoint.round + 1} starts again: {reason}")
             start = checkpoint.round
-            if start not in (saved_rounds := context.checkpoints.list_rounds()):  # small rounds are saved in blocks
+            if start not in (saved_rounds := run.checkpoints.list_rounds()):  # small rounds are saved in blocks
                 start = max((round for round in saved_rounds if round < start), default=start)
-            checkpoint = context.checkpoints.load(start) if start else None
+            checkpoint = run.checkpoints.load(start) if start else None
             skip_messages = []
 
     # The metrics of round 1 are written just before its checkpoint, so two lines do not imply that one existed.
@@ -318,10 +318,10 @@ def _get_reason_to_repeat_round(run: Run, context: Context, checkpoint: Checkpoi
     """
     if "sampling.samples_per_prompt" in _diff_settings(run, RunPaths(checkpoint.folder).config):
         return "sampling.samples_per_prompt has changed"
-    if checkpoint.round == run.config.rounds and checkpoint.round not in context.checkpoints.list_rounds():
+    if checkpoint.round == run.config.rounds and checkpoint.round not in run.checkpoints.list_rounds():
         return "the run now ends before it, with a round that has no checkpoint"
     reports = parse_metrics(checkpoint.file(context.paths.metrics.name), context.paths.metrics)
-    phase = compute_next_phase(run, reports, decide(run.config, reports, context.checkpoints.list_rounds()))
+    phase = compute_next_phase(run, reports, decide(run.config, reports, run.checkpoints.list_rounds()))
     if phase.improve:  # the samples are from an earlier round, so repeating this one would not bring them back
         return None
 

@@ -39,7 +39,7 @@ def plan_rounds(run: Run, context: Context, reports: Sequence[RoundReport], firs
     """
     first_round = reports[-1].round + 1
     for round in range(first_round, run.config.rounds + 1):
-        decision = early_stopping.decide(run.config, reports, context.checkpoints.list_rounds())
+        decision = early_stopping.decide(run.config, reports, run.checkpoints.list_rounds())
         if round > first_round:  # each command makes progress
             decision = time_limit.stop_if_late(run, reports, decision)
         if decision.action == "stop":

@@ -60,7 +60,7 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
     with explain_how_to_resume(run), open_run(run) as context:
         with explain_new_run(run):
             first_step = start_or_resume(run, context, resume=resume)
-        with back_up_run(context), run.tracker:
+        with back_up_run(run, context), run.tracker:
             reports = read_metrics(context.paths.metrics)
             show_time_left(run, reports)
             encode_prompts_ahead(run, context, first_round=max(1, len(reports)))

@@ -30,7 +30,9 @@ from raftdiff.stages.context import Context, Display, LoggingDisplay
 from raftdiff.stages.evaluate import load_base_samples
 from raftdiff.stages.generation import make_held_out_jobs
 from raftdiff.storage.cache import Cache
+from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.lock import RunLock
+from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.samples import SampleStore
 from raftdiff.training.drift import make_probe_batcher
 from raftdiff.training.learner import Learner
@@ -132,6 +134,16 @@ class Run:
         """The first guidance scale of evaluations, which decides which round is best."""
         return next(iter(self.config.evaluation.guidance_scales), self.policy.guidance_scale)
 
+    @property
+    def checkpoints(self) -> CheckpointManager:
+        """The saved states of the learner."""
+        return CheckpointManager(self.config.paths.checkpoints)
+
+    @property
+    def remote_copy(self) -> RemoteCopy:
+        """The backup of the run at `remote_uri`. It does nothing outside the main process."""
+        return RemoteCopy(self.config.folder, self.config.remote_uri if self.accelerator.is_main_process else None)
+
     def create_context(self, stop: StopRequest, lock: RunLock | None = None) -> Context:
         """Return what the stages of this run share in a process. See `open_run` for one that takes the lock."""
         return Context(
@@ -140,7 +152,7 @@ class Run:
             batcher=self.batcher,
             display=self.display,
             stop=stop,
-            lock=lock,
+            check_lock=lock.check if lock else lambda: None,
             cost_tracker=CostTracker(self._count_work),
             cache_base_images=partial(cache_base_images, self.cache, self.policy) if self.cache else None,
         )

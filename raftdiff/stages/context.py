@@ -19,9 +19,6 @@ from raftdiff.runtime.cost_tracker import CostTracker, TimeBudget
 from raftdiff.runtime.devices.batches import AdaptiveBatcher
 from raftdiff.runtime.processes.distributed import all_reduce_sum
 from raftdiff.runtime.processes.interrupts import StopRequest
-from raftdiff.storage.checkpoints import CheckpointManager
-from raftdiff.storage.lock import RunLock
-from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
 from raftdiff.verdict.diversity import Signature
 
@@ -106,8 +103,8 @@ class Context:
     )
     base_signatures: dict[Path, list[Signature]] = field(default_factory=dict)
     """The signatures of the base model's held-out samples, by the folder of their store."""
-    lock: RunLock | None = None
-    """The lock of the run folder, in the process that writes to it."""
+    check_lock: Callable[[], None] = field(default=lambda: None)
+    """Raises `RunLockedError` if this process has lost the lock of the run folder. Call it before publishing."""
     report_budget: TimeBudget = field(default_factory=lambda: TimeBudget(MAX_REPORT_TIME_FRACTION))
     """Limits the time spent on updating report.html between rounds."""
     resume_step: int | None = None
@@ -127,25 +124,6 @@ class Context:
     def store(self) -> SampleStore:
         """The store of the rounds' samples and scores, in the run folder."""
         return SampleStore(self.folder)
-
-    @property
-    def checkpoints(self) -> CheckpointManager:
-        """The checkpoints in the run folder."""
-        return CheckpointManager(self.paths.checkpoints)
-
-    @property
-    def remote_copy(self) -> RemoteCopy:
-        """The copy of the run folder at `remote_uri`. It does nothing outside the main process."""
-        return RemoteCopy(self.folder, self.config.remote_uri if self.is_main else None)
-
-    def check_lock(self) -> None:
-        """Check that this process still holds the lock, if it took one. Call this before publishing anything.
-
-        Raises:
-            RunLockedError: another process may write to the run folder.
-        """
-        if self.lock is not None:
-            self.lock.check()
 
     @property
     def is_main(self) -> bool:

@@ -51,7 +51,7 @@ def save_checkpoint(run: Run, context: Context, round: int, step: int, reports: 
         context.paths.metrics.name: context.paths.metrics.read_bytes(),
     }
     keep_step = context.resume_step or 0
-    context.checkpoints.save(round, step, state, meta, rounds_to_keep, extra_files, keep_step=keep_step)
+    run.checkpoints.save(round, step, state, meta, rounds_to_keep, extra_files, keep_step=keep_step)
 
 
 def restore_learner(run: Run, context: Context, checkpoint: Checkpoint) -> None:

@@ -16,7 +16,7 @@ def discard_old_samples(run: Run, context: Context, reports: Sequence[RoundRepor
     keep = context.config.keep_samples
     if keep == "all" or not run.algorithm.samples:
         return
-    for sampled_round in range(first_round, find_first_needed_round(run, context, reports)):
+    for sampled_round in range(first_round, find_first_needed_round(run, reports)):
         selecting_rounds = [report.round for report in reports[1:] if report.phase.sampled_round == sampled_round]
         if not selecting_rounds or not context.store.shards(sampled_round):
             continue
@@ -26,10 +26,10 @@ def discard_old_samples(run: Run, context: Context, reports: Sequence[RoundRepor
             context.display.log(f"round {sampled_round} keeps all its samples: its selection cannot be read")
 
 
-def find_first_needed_round(run: Run, context: Context, reports: Sequence[RoundReport]) -> int:
+def find_first_needed_round(run: Run, reports: Sequence[RoundReport]) -> int:
     """Return the first round whose samples are needed to resume from the oldest of the recent checkpoints."""
     if len(reports) <= 1:
         return 1
-    num_recent_rounds = context.checkpoints.keep * count_rounds_per_checkpoint(context.config, run.algorithm)
+    num_recent_rounds = run.checkpoints.keep * count_rounds_per_checkpoint(run.config, run.algorithm)
     oldest_checkpoint_round = max(1, len(reports) - num_recent_rounds)
     return reports[oldest_checkpoint_round].phase.sampled_round

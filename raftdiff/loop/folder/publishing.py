@@ -170,13 +170,13 @@ def publish_round(run: Run, context: Context, report: RoundReport, earlier: Sequ
             save_checkpoint(run, context, report.round, 0, reports)
 
     if context.is_main:
-        discard_old_samples(run, context, reports, first_round=find_first_needed_round(run, context, earlier))
+        discard_old_samples(run, context, reports, first_round=find_first_needed_round(run, earlier))
         if context.report_budget.is_available:
             with context.report_budget.spend(), _log_write_errors("the report", run.display.log):
                 result = _build_result(run, reports)
                 write_run_report(result, context.store, run.get_evaluation_store(context), warn=run.display.log)
         _log_to_tracker(run.tracker, report, run.get_evaluation_store(context))
-        context.remote_copy.update()
+        run.remote_copy.update()
     context.wait_for_everyone()
 
     show_time_left(run, reports, has_stopped=is_last)
@@ -282,7 +282,7 @@ def finish_run(
     run.display.stage(reports[-1].round, "export", 3)
     result = _build_result(run, reports)
     if result.exported.round:  # otherwise no round was evaluated, and the policy keeps its adapter
-        checkpoint = context.checkpoints.load(result.exported.round)
+        checkpoint = run.checkpoints.load(result.exported.round)
         run.policy.load_adapter(load_export_adapter(checkpoint))
     run.policy.gather()
 

@@ -466,7 +466,7 @@ class TrainingConfig(BaseConfig):
     expects to fit on the GPU; elsewhere it is the whole batch. It is halved if memory runs out."""
     schedule: Literal["constant", "linear", "cosine", "inverse-sqrt", "agreement"] | None = None
     """Learning rate schedule over the whole run, after the warm-up. `inverse-sqrt` divides the rate by the root of the
-    round number, so it does not depend on the length of the run. `agreement`, for `kfac`, raises the rate up to twofold
+    round number, so it does not depend on the length of the run. `agreement`, for `kfac`, raises the rate by up to half
     while new pairs ask for more of the change so far, and otherwise lowers it (docs/recipe.md#the-step-size). If
     absent, the algorithm chooses."""
     warmup_steps: Annotated[int, Field(ge=0)] = 0

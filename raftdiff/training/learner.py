@@ -44,7 +44,7 @@ class Learner:
 
     1. The algorithm selects pairs of a better and a worse sample.
     2. The gradients of their losses are added up, and preconditioned with K-FAC.
-    3. The *agreement* of these gradients with the change so far sets a target for the *drift*, the change of the
+    3. The *agreement* of these gradients with the earlier steps sets a target for the *drift*, the change of the
        model's predictions.
     4. The weights take one step, whose length meets that target.
 

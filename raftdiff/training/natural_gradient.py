@@ -74,7 +74,8 @@ class NaturalGradientTrainer(Trainer):
         self.kfac = Kfac(sites, self.device)
         self._weights = [site.weight_B for site in sites]
         self._gradient = [torch.zeros(weight.shape[:2], device=self.device) for weight in self._weights]
-        self._change = [torch.zeros_like(gradient) for gradient in self._gradient]  # of B, since training began
+        self._last_step = [torch.zeros_like(gradient) for gradient in self._gradient]
+        self._change = [torch.zeros_like(gradient) for gradient in self._gradient]  # the sum of the steps before it
         self._numbers = NO_SLOPES | {"unit_length": INITIAL_LENGTH}
         self._colors = ColorMatcher()
         self._num_batches = 0
@@ -157,10 +158,11 @@ class NaturalGradientTrainer(Trainer):
 
     @property
     def agreement(self) -> float:
-        """How much the round's batches ask for more of the change so far: the t statistic of their slopes along it.
+        """How much the round's batches ask for more of the earlier change: the t statistic of their slopes along it.
 
-        It is 0 on average if that change is unrelated to the rewards, and was computed from other images. NaN before
-        the first step, or with a single batch.
+        It is 0 on average if that change is unrelated to the rewards, and was computed from other images. The last
+        step is left out: each step overshoots in the few directions that change images most, and the next takes that
+        back, also while the run learns. NaN before the second step, or with a single batch.
         """
         count, total, squares = (self._numbers[name] for name in NO_SLOPES)
         if count < 2 or not squares:
@@ -189,8 +191,10 @@ class NaturalGradientTrainer(Trainer):
         if not 0 < squared_norm < math.inf:
             logger.warning("the round takes no step, because its gradient is zero or not finite")
             return {"learning_rate": 0.0} | ({"drift": measure_drift()} if measure_drift else {})
-        for value in direction:
+        for value, change, last_step in zip(direction, self._change, self._last_step, strict=True):
             value.div_(-math.sqrt(squared_norm))
+            change.add_(last_step)
+            last_step.zero_()
         if measure_drift is None:
             metrics = {"learning_rate": scale * get_initial_learning_rate(self.config)}
             self._move(direction, metrics["learning_rate"])
@@ -220,15 +224,20 @@ class NaturalGradientTrainer(Trainer):
         return length, drift
 
     def _move(self, direction: Sequence[torch.Tensor], factor: float) -> None:
-        for weight, change, value in zip(self._weights, self._change, direction, strict=True):
+        for weight, last_step, value in zip(self._weights, self._last_step, direction, strict=True):
             weight.add_(value.view_as(weight).to(weight.device), alpha=factor)
-            change.add_(value, alpha=factor)
+            last_step.add_(value, alpha=factor)
 
     # -- state ----------------------------------------------------------------------------------------------------
 
     def _get_optimizer_tensors(self) -> dict[str, torch.Tensor]:
         tensors = {name: torch.tensor(number, dtype=torch.float64) for name, number in self._numbers.items()}
-        lists = {"factor": self.kfac.factors, "gradient": self._gradient, "change": self._change}
+        lists = {
+            "factor": self.kfac.factors,
+            "gradient": self._gradient,
+            "last_step": self._last_step,
+            "change": self._change,
+        }
         for name, values in lists.items():
             tensors |= {f"{name}.{index}": value for index, value in enumerate(values)}
         return tensors | {"first_colors": self._colors.first_colors}

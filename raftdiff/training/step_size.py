@@ -22,20 +22,21 @@ from raftdiff.runtime.devices.optimizer import INITIAL_LEARNING_RATE, get_initia
 # -- how far a round should go ----------------------------------------------------------------------------------------
 
 NUM_NOISE_BANDS = 4  # of `training.timesteps: balanced`, each of which gets steps of the same size
-AGREEMENT_GAIN = 0.15  # the change of the scale's logarithm for each unit by which the agreement exceeds the scale
+STEADY_AGREEMENT = 0.5  # keeps the scale at 1. Hard tasks have about this much while they are being learned
+AGREEMENT_GAIN = 0.12  # the change of the scale's logarithm for each further unit of agreement
 MIN_SCALE = 0.05  # from which a run can still recover
-MAX_SCALE = 2.0
+MAX_SCALE = 1.5
 FULL_ROUND_EXAMPLES = 16  # fewer are less evidence, and get that fraction of the drift
 SETBACK_FACTOR = 0.5  # of the step size, each time that a run goes back
 
 
 def follow_agreement(scale: float, agreement: float) -> float:
-    """Move the scale of the step towards the agreement, which is in standard errors.
+    """Move the scale of the step towards `agreement / STEADY_AGREEMENT`. The agreement is in standard errors.
 
-    A steady agreement of 0.5 leads to half the first step. At 0, the scale falls like 1 / round, so that noise does not
-    add up. Below 0, the last change did harm, and the scale falls exponentially.
+    At 0, the scale falls like 1 / round, so that noise does not add up. Below 0, the change so far does harm, and the
+    scale falls exponentially.
     """
-    scale *= math.exp(AGREEMENT_GAIN * (agreement - scale))
+    scale *= math.exp(AGREEMENT_GAIN * (agreement - STEADY_AGREEMENT * scale))
     return min(max(scale, MIN_SCALE), MAX_SCALE)
 
 

@@ -362,8 +362,8 @@ def test_missing_scores_of_other_rank_raise(tmp_path):
 def test_all_processes_have_the_agreement_of_a_single_one(tmp_path):
     def train(output: Path) -> Mapping[str, float]:
         training = {"learning_rate": "auto", "target_drift": 0.002, "steps": 4, "timesteps": "balanced"}
-        config = make_tiny_config(output, algorithm={"options": {"baseline": True}}, training=training)
-        return run_rounds(make_pipeline_run(config)).reports[2].training
+        config = make_tiny_config(output, algorithm={"options": {"baseline": True}}, training=training, rounds=3)
+        return run_rounds(make_pipeline_run(config)).reports[3].training
 
     def work() -> None:
         training = train(tmp_path / "two")

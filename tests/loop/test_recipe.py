@@ -56,7 +56,7 @@ def configure(output: Path, algorithm: str = "raft", **settings: Any) -> RunConf
 
 @pytest.fixture(scope="module")
 def plain_run(tmp_path_factory) -> raftdiff.Result:
-    return run_rounds(make_pipeline_run(configure(tmp_path_factory.mktemp("plain"))))
+    return run_rounds(make_pipeline_run(configure(tmp_path_factory.mktemp("plain"), rounds=3)))
 
 
 # -- the step size ----------------------------------------------------------------------------------------------------
@@ -402,7 +402,7 @@ def test_command_ends_with_the_table_one_verdict_and_two_paths(tmp_path, capsys)
 
 @pytest.mark.integration
 def test_exported_round_is_evaluated_at_the_full_size(tmp_path, plain_run):
-    config = configure(tmp_path, evaluation={"full_size": {"height": 32, "width": 48}})
+    config = configure(tmp_path, rounds=3, evaluation={"full_size": {"height": 32, "width": 48}})
     result = run_rounds(make_pipeline_run(config))
     [base], [aligned] = result.final["full-size"].base, result.final["full-size"].aligned
     assert aligned.per_sample["prediction_norm"] != base.per_sample["prediction_norm"]

@@ -37,12 +37,12 @@ def test_saved_learner_continues_with_the_same_weights(tmp_path, num_saved_round
     for _ in range(num_saved_rounds):
         take_round(run, learner)
     learner.save(tmp_path / "learner.safetensors")
-    expected = [take_round(run, learner) for _ in range(2)]
+    expected = [take_round(run, learner) for _ in range(3)]
     assert {"agreement", "drift", "step_scale"} <= expected[-1].keys()
 
     other_run, loaded = start(tmp_path)
     loaded.load(tmp_path / "learner.safetensors")
-    assert [take_round(other_run, loaded) for _ in range(2)] == expected
+    assert [take_round(other_run, loaded) for _ in range(3)] == expected
     torch.testing.assert_close(loaded.state(), learner.state(), rtol=0, atol=0)
     assert not run.config.folder.exists()
 

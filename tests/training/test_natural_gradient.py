@@ -98,7 +98,8 @@ def test_line_search_ends_at_the_first_trial_near_its_target(tmp_path):
 def test_agreement_has_the_sign_of_what_new_pairs_want(tmp_path, precision, sign):
     learner, pairs = start(configure(tmp_path, precision=precision))
     learner.train(pairs[:16], round=1)
-    metrics = learner.train(pairs[16:] if sign > 0 else [reverse(pair) for pair in pairs[16:]], round=2)
+    assert "agreement" not in learner.train(pairs[:16], round=2)  # the last step is left out
+    metrics = learner.train(pairs[16:] if sign > 0 else [reverse(pair) for pair in pairs[16:]], round=3)
     assert sign * metrics["agreement"] > 1.5
     assert metrics["step_scale"] > 1 if sign > 0 else metrics["step_scale"] < 1
 
@@ -119,11 +120,12 @@ def test_step_does_not_depend_on_how_memory_is_saved(tmp_path, settings):
 def test_round_resumes_from_any_batch_to_the_bit(tmp_path, saved_step):
     learner, pairs = start(configure(tmp_path))
     learner.train(pairs[:8], round=1)
+    learner.train(pairs[16:24], round=2)
     states = {}
-    expected = learner.train(pairs[8:16], round=2, after_step=lambda step, _: states.update({step: learner.state()}))
+    expected = learner.train(pairs[8:16], round=3, after_step=lambda step, _: states.update({step: learner.state()}))
     resumed, _ = start(configure(tmp_path))
     resumed.load_state(states[saved_step])
-    assert resumed.train(pairs[8:16], round=2, first_step=saved_step) == expected
+    assert resumed.train(pairs[8:16], round=3, first_step=saved_step) == expected
     torch.testing.assert_close(resumed.state(), learner.state(), rtol=0, atol=0)
 
 

@@ -29,14 +29,14 @@ def follow(agreements) -> StepSize:
     return step_size
 
 
-@pytest.mark.parametrize(("agreement", "scale"), [(4.0, 2.0), (1.0, 1.0), (0.5, 0.5), (-1.0, 0.05)])
+@pytest.mark.parametrize(("agreement", "scale"), [(4.0, 1.5), (0.5, 1.0), (0.25, 0.5), (-1.0, 0.05)])
 def test_scale_settles_at_a_steady_agreement_within_its_bounds(agreement, scale):
-    assert follow([agreement] * 50).get_scale(FULL_ROUND) == pytest.approx(scale, rel=0.01)
+    assert follow([agreement] * 200).get_scale(FULL_ROUND) == pytest.approx(scale, rel=0.01)
 
 
 def test_scale_shrinks_if_the_agreement_is_noise():
     runs = np.random.default_rng(0).standard_normal((200, 48))  # the rounds of a default run
-    assert median(follow(agreements).get_scale(FULL_ROUND) for agreements in runs) < 0.2
+    assert median(follow(agreements).get_scale(FULL_ROUND) for agreements in runs) < 0.3
 
 
 @pytest.mark.parametrize(("num_pairs", "drift"), [(1, 0.1 / 16), (8, 0.05), (16, 0.1), (64, 0.1)])

@@ -22,6 +22,7 @@ its folder in `--output`. The case `options` has a table of its own, with the ro
 
 from __future__ import annotations
 
+import json
 import math
 import os
 import subprocess
@@ -449,6 +450,12 @@ def summarize(case: str, results: Sequence[Result]) -> list[str]:
     ]
 
 
+def save_row(row: Sequence[str], folder: Path) -> None:
+    """Save a row of the table for `tools.docs.make_recipe_tables`."""
+    cells = dict(zip(COLUMNS, row, strict=True))
+    (folder / f"{cells['case']}-{cells['algorithm']}.row.json").write_text(json.dumps(cells), encoding="utf-8")
+
+
 def count_passes_to_gain(case: str, result: Result, gain: float) -> float:
     """Return the training passes after which a run first had a gain, interpolated between its evaluations, or inf."""
     last_passes = 0
@@ -497,6 +504,8 @@ def main() -> None:
                 rows.append([case, algorithm, f"rejected: {error}"])
                 continue
             rows.append([case, algorithm, *summarize(case, results)])
+            if args.version == "current" and not (args.set or args.images or args.round_images):
+                save_row(rows[-1], results[0].folder.parent)
             if args.against:
                 old_results = [measure(case, algorithm, seed, args.against, args) for seed in args.seeds]
                 rows[-1] += compare_versions(case, results, old_results)

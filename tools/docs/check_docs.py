@@ -11,8 +11,7 @@ In README.md, CONTRIBUTING.md, CHANGELOG.md, docs/*.md and benchmarks/*.md:
 - the headings of benchmarks/log.md that comments and pages cite exist;
 - the times in README.md are those of docs/gpu.md;
 - mkdocs.yml names every page;
-- docs/reference.md has the settings that tools/docs/make_configuration.py writes, docs/gpu.md the tables of
-  tools/docs/make_plans.py, and docs/results.md those of tools/docs/make_photo_table.py and make_public_models.py.
+- docs/reference.md, docs/gpu.md and docs/results.md have the tables that the programs in tools/docs write.
 Prints one `file:line: message` for each thing wrong, and exits with 1 if there is any.
 """
 
@@ -276,9 +275,9 @@ def check_navigation() -> Iterator[str]:
 
 def check_generated() -> Iterator[str]:
     """What is wrong with pages that are written by a program."""
-    from . import make_configuration, make_photo_table, make_plans, make_public_models
+    from . import make_configuration, make_photo_table, make_plans, make_public_models, make_recipe_tables
 
-    for maker in (make_configuration, make_photo_table, make_plans, make_public_models):
+    for maker in (make_configuration, make_photo_table, make_plans, make_public_models, make_recipe_tables):
         if maker.PAGE.read_text(encoding="utf-8") != maker.page():
             yield f"{maker.PAGE.relative_to(ROOT)}:1: out of date; run `python -m {maker.__name__}`"
 

@@ -152,10 +152,11 @@ NATURAL_GRADIENT: Recipe = {
 
 
 def prefer_natural_gradient(recipe: Recipe, config: RunConfig) -> Recipe:
-    """Add `NATURAL_GRADIENT` to a contrastive recipe, unless the run's settings need another optimizer."""
+    """Add `NATURAL_GRADIENT` to a contrastive recipe, unless the run needs or learns more with another optimizer."""
     training = config.training
     is_open = training.optimizer is None and training.learning_rate == "auto" and not list_kfac_obstacles(config)
-    if not is_open and training.optimizer != "kfac":
+    helps = not config.sampling.is_distilled and not config.vote_reward  # benchmarks/log.md, "The natural gradient"
+    if training.optimizer != "kfac" and not (is_open and helps):
         return recipe
     return {key: value for key, value in recipe.items() if key not in _PULL_TO_BASE} | NATURAL_GRADIENT
 

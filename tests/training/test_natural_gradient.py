@@ -160,9 +160,12 @@ def test_samples_that_were_trained_on_give_no_agreement(tmp_path):
         ({"adapter": {"text_encoders": True}}, "adamw"),
         ({"algorithm": {"options": {"baseline": False}}}, "adamw"),
         ({"model": {"modality": "text"}}, "adamw"),
+        ({"sampling": {"num_inference_steps": 4}}, "adamw"),
+        ({"sampling": {"num_inference_steps": 4}, "training": {"optimizer": "kfac"}}, "kfac"),
+        ({"rewards": ["preference"], "data": {"path": "votes.parquet"}}, "adamw"),
     ],
 )
-def test_kfac_is_the_default_where_it_ignores_no_setting(settings, optimizer):
+def test_kfac_is_the_default_where_it_helps_and_ignores_no_setting(settings, optimizer):
     training = resolve(RunConfig(**settings)).training
     assert training.optimizer == optimizer
     assert (training.schedule == "agreement") == (optimizer == "kfac")

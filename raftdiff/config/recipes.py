@@ -155,7 +155,8 @@ def prefer_natural_gradient(recipe: Recipe, config: RunConfig) -> Recipe:
     """Add `NATURAL_GRADIENT` to a contrastive recipe, unless the run needs or learns more with another optimizer."""
     training = config.training
     is_open = training.optimizer is None and training.learning_rate == "auto" and not list_kfac_obstacles(config)
-    helps = not config.sampling.is_distilled and not config.vote_reward  # benchmarks/log.md, "The natural gradient"
+    is_distilled = config.sampling.is_distilled and training.timesteps != "balanced"
+    helps = not is_distilled and not config.vote_reward  # benchmarks/log.md, "The natural gradient"
     if training.optimizer != "kfac" and not (is_open and helps):
         return recipe
     return {key: value for key, value in recipe.items() if key not in _PULL_TO_BASE} | NATURAL_GRADIENT

@@ -122,7 +122,7 @@ def test_run_decodes_each_image_once(tmp_path, decodings, features):
         rounds=3,
         rewards=[{"name": "channel-0"}, {"name": "channel-1"}],
         algorithm={"options": {"baseline": True}},
-        training={"learning_rate": "auto"},
+        training={"learning_rate": "auto", "optimizer": "kfac"},
         evaluation={"seeds_per_prompt": 2, "every": 1, "held_out_rewards": [{"name": "channel-2"}]},
     )
     run = build(config, pipeline=make_tiny_pipeline(), rewards=rewards, display=Display(start_stage))

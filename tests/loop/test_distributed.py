@@ -252,7 +252,7 @@ def test_default_recipe_matches_single_process(tmp_path, request, sharded):
     settings = {
         "rounds": 1,
         "algorithm": {"options": {"baseline": True}},
-        "training": {"learning_rate": "auto", "save_every_steps": 2},
+        "training": {"learning_rate": "auto", "timesteps": "balanced", "save_every_steps": 2},
         "evaluation": {"full_size": {"height": 32, "width": 32}},
     }
     single_config = make_tiny_config(tmp_path / "one", **settings)

@@ -36,7 +36,7 @@ SETTINGS = {
     "rounds": 3,
     "algorithm": {"options": {"baseline": True}},
     "adapter": {"triggers": ["sks"]},
-    "training": {"learning_rate": "auto", "steps": 2},
+    "training": {"learning_rate": "auto", "optimizer": "kfac", "steps": 2},
     "sampling": {"batch_size": 32},
 }
 

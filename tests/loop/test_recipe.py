@@ -50,7 +50,9 @@ ALGORITHMS = {"raft": {"options": {"baseline": True}}, "reward-gradient": {"name
 
 
 def configure(output: Path, algorithm: str = "raft", **settings: Any) -> RunConfig:
-    training = {"learning_rate": "auto", "steps": 4} | settings.pop("training", {})
+    # The tiny model samples in two steps, so it would get the recipe of a distilled one.
+    timesteps = {"timesteps": "balanced"} if algorithm == "raft" else {}
+    training = {"learning_rate": "auto", "steps": 4} | timesteps | settings.pop("training", {})
     return make_tiny_config(output, algorithm=ALGORITHMS[algorithm], training=training, **settings)
 
 
@@ -418,7 +420,8 @@ def test_exported_round_is_evaluated_at_the_full_size(tmp_path, plain_run):
 @pytest.mark.integration
 def test_plan_counts_the_probe_and_the_full_size(tmp_path):
     evaluation = {"every": 10, "seeds_per_prompt": 3, "full_size": {"height": 32, "width": 32}}
-    run, _ = make_scripted_run(tmp_path, [0, 1, 2, 3], evaluation=evaluation, training={"steps": 9})
+    training = {"steps": 9, "optimizer": "adamw"}  # the passes of K-FAC's line search are not known in advance
+    run, _ = make_scripted_run(tmp_path, [0, 1, 2, 3], evaluation=evaluation, training=training)
     result = run_rounds(run)
     plan = build_static_plan(run.config, run.algorithm, counts=InputCounts(len(run.prompts), len(run.held_out), 0))
     assert plan.total_passes == sum(cost.passes for report in result.reports for cost in report.costs)

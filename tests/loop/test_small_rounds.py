@@ -46,7 +46,7 @@ def configure(output: Path) -> RunConfig:
         algorithm={"options": {"baseline": True}},
         prompts={"per_round": 2},
         sampling={"num_inference_steps": 3, "rollout_steps": 2},
-        training={"learning_rate": "auto", "steps": 2},
+        training={"learning_rate": "auto", "optimizer": "kfac", "steps": 2},
         evaluation={"every": 100, "early_stopping": False},
     )
 

@@ -307,7 +307,7 @@ def test_probe_measures_every_stage_and_leaves_no_file(tmp_path):
 @pytest.mark.integration
 @pytest.mark.verifies
 def test_probe_counts_baseline_drift_and_curvature(tmp_path):
-    training = ONE_EPOCH | {"learning_rate": "auto", "schedule": "agreement"}
+    training = ONE_EPOCH | {"learning_rate": "auto", "optimizer": "kfac"}
     config = make_tiny_config(tmp_path, training=training, algorithm={"options": {"baseline": True}})
     made = build_measured_plan(make_pipeline_run(config))
     assert made.passes["train"] == pytest.approx(3 + 1 / 2)  # with the pass of the old policy, which is skipped

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.integration
 
 DEFAULT_RECIPE = {
     "algorithm": {"options": {"baseline": True}},
-    "training": {"learning_rate": "auto", "steps": None, "batch_size": 1},
+    "training": {"learning_rate": "auto", "timesteps": "balanced", "steps": None, "batch_size": 1},
     "rounds": 3,
 }
 

@@ -162,6 +162,7 @@ def test_samples_that_were_trained_on_give_no_agreement(tmp_path):
         ({"model": {"modality": "text"}}, "adamw"),
         ({"sampling": {"num_inference_steps": 4}}, "adamw"),
         ({"sampling": {"num_inference_steps": 4}, "training": {"optimizer": "kfac"}}, "kfac"),
+        ({"sampling": {"num_inference_steps": 4}, "training": {"timesteps": "balanced"}}, "kfac"),
         ({"rewards": ["preference"], "data": {"path": "votes.parquet"}}, "adamw"),
     ],
 )

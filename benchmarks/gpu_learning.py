@@ -43,7 +43,7 @@ TINY_SETTINGS = {  # for `--tiny`, which tests the code and learns nothing
 
 PRESET = "sd15-aesthetic"
 TINY_PRESET = "shapes-aesthetic"
-NUM_IMAGES = 2048  # that each run of the experiment trains on; the four take about an hour of an RTX 4090
+NUM_IMAGES = 2560  # that each run of the experiment trains on; the four take about an hour of an RTX 4090
 NUM_TINY_IMAGES = 4
 # Of the default `training.target_drift`. The drift grows with the square of the step size.
 DRIFT_FACTORS = {"default-steps": 1.0, "half-steps": 0.25, "double-steps": 4.0}

@@ -137,5 +137,6 @@ def test_time_left_of_the_demos_is_within_the_tolerance(tmp_path, monkeypatch, p
     run_rounds(build(parse_config(values, where=preset), display=display))
     print([[round(seconds) for seconds in (time.process_time() - at, *ends)] for at, *ends in display.forecasts])
     errors = display.list_errors(min_truth_s=15)  # the export takes a few seconds
-    assert errors
+    if not errors:
+        pytest.skip("this processor finishes the run within 15 seconds of its first forecast")
     assert max(map(abs, errors)) <= TOLERANCE

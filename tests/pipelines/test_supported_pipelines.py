@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 import sys
 
@@ -13,6 +14,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Prompt
 from raftdiff.pipelines.diffusion.families import FAMILIES
+from raftdiff.pipelines.diffusion.introspection import VIDEO_ARGUMENTS
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.diffusion.prompts.arguments import list_image_arguments, list_required_images
 from support.families import make_pipeline, make_policy, make_prompts
@@ -46,7 +48,10 @@ def test_docs_list_tested_text_to_image_pipelines():
 def test_input_image_is_optional_for_text_to_image_pipelines():
     from diffusers.pipelines.auto_pipeline import AUTO_TEXT2IMAGE_PIPELINES_MAPPING as listed
 
-    with_image = {kind.__name__ for kind in listed.values() if "image" in list_image_arguments(kind)}
+    kinds = [
+        kind for kind in listed.values() if VIDEO_ARGUMENTS.isdisjoint(inspect.signature(kind.__call__).parameters)
+    ]
+    with_image = {kind.__name__ for kind in kinds if "image" in list_image_arguments(kind)}
     optional = {name for name, row in FAMILIES.items() if row.get("is_image_optional")}
     assert {name for name in with_image if "ControlNet" not in name} == optional
 

@@ -15,7 +15,7 @@ from peft import LoraConfig, inject_adapter_in_model
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import load_preset, parse_config
-from raftdiff.config.schema import ModelConfig
+from raftdiff.config.schema import AdapterConfig, ModelConfig
 from raftdiff.pipelines.diffusion.patches import checkpoint_by_layer
 from raftdiff.pipelines.lora.layers import merge_in_forward
 from raftdiff.planning.architecture import KNOWN_ARCHITECTURES, build_meta_components, make_denoiser_inputs
@@ -339,7 +339,8 @@ def test_disk_counts_downloads_of_rewards(sd3_estimate):
 def test_host_memory_includes_checkpoint_of_full_fine_tune(sd3_estimate):
     parameters = sd3_estimate.profile.components["denoiser"].parameters
     profile = replace(sd3_estimate.profile, trained_parameters=parameters)
-    estimate = replace(sd3_estimate, config=resolve(sd3_estimate.config), profile=profile)
+    config = resolve(sd3_estimate.config.model_copy(update={"adapter": AdapterConfig(method="full")}))
+    estimate = replace(sd3_estimate, config=config, profile=profile)
     estimate = estimate.with_model_settings({"offload": "none"})
     # The weights, two moments, the EMA and the weights from the start of the round, all in fp32.
     assert estimate.host_memory(80e9) == pytest.approx(PROCESS_BYTES + 5 * 4 * parameters)

@@ -10,6 +10,8 @@ import matplotlib.pyplot as plt
 import numpy as np
 from pydantic import BaseModel
 
+from raftdiff import __version__
+
 OUTCOME_FILE = "outcome.json"  # in the folder of a run
 CURRENT = "current"
 COLUMNS = ["class", "run", "seed", "images", "CPU min", "score", "SigLIP", "ViT", "RGB", "contrast", "diversity"]
@@ -45,8 +47,8 @@ class Outcome(BaseModel, frozen=True):
 
     @property
     def label(self) -> str:
-        """The method, and the version if it is an older one."""
-        return self.method if self.version == CURRENT else f"{self.method}, {self.version}"
+        """The method and the version."""
+        return f"{self.method}, {__version__ if self.version == CURRENT else self.version}"
 
 
 def find_minutes_to_score(outcome: Outcome, score: float) -> float:

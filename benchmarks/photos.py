@@ -42,23 +42,24 @@ from .photo_outcomes import COLUMNS, CURRENT, OUTCOME_FILE, Outcome, format_rows
 from .time_to_gain import OLD_COMMITS, REPOSITORY, install_old_version, read_settings
 
 ROUND_IMAGES = 32
+REST_IMPROVE_STEPS = 4  # the rounds that share their images
 METHODS: dict[str, dict[str, Any]] = {
     "raft": {},
-    "rest": {"algorithm": "rest"},  # only every fourth round samples, so it gets a quarter of `--images`
+    "rest": {"algorithm": "rest"},
     "dpo": {"algorithm": "dpo"},
     "random": {"algorithm": {"options": {"selection": "random"}}},
 }
 
 
-def describe_run(class_name: str, num_images: int) -> dict[str, Any]:
+def describe_run(class_name: str, num_images: int, method: str = "raft") -> dict[str, Any]:
     """Return the settings of the demo for a class. Only its last round is evaluated, and only by SigLIP."""
-    rounds = math.ceil(num_images / ROUND_IMAGES)
+    rounds = math.ceil(num_images / ROUND_IMAGES) * (REST_IMPROVE_STEPS if method == "rest" else 1)
     changes = {
         "rounds": rounds,
         "prompts": {"source": [CAPTIONS[class_name]]},
         "evaluation": {"every": rounds, "held_out_rewards": [], "max_final_seeds": 0},
     }
-    return merge_settings(read_settings("photos", REPOSITORY), changes)
+    return merge_settings(read_settings("photos", REPOSITORY), changes, METHODS[method])
 
 
 def train(version: str, method: str, class_name: str, seed: int, args: Namespace) -> Path:
@@ -66,8 +67,8 @@ def train(version: str, method: str, class_name: str, seed: int, args: Namespace
     output = Path(args.output).absolute() / "photos"
     is_current = version == CURRENT
     name = "-".join([version, method, class_name, *(args.set if is_current else []), str(seed)]).replace("=", "-")
-    settings = describe_run(class_name, args.images if is_current else args.against_images)
-    settings = merge_settings(settings, METHODS[method], {"name": name, "output": str(output), "seed": seed})
+    settings = describe_run(class_name, args.images if is_current else args.against_images, method)
+    settings = merge_settings(settings, {"name": name, "output": str(output), "seed": seed})
     folder = output / name
     if not (folder / "lora").exists():
         output.mkdir(parents=True, exist_ok=True)

@@ -126,7 +126,7 @@ def test_cached_base_images_do_not_distort_the_pace(train):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("preset", "changes"),
-    [("demo", {}), ("demo", {"algorithm": "rest", "rounds": 8}), ("demo-text", {})],
+    [("demo", {}), ("demo", {"algorithm": "rest", "rounds": 8}), ("demo-text", {"rounds": 12})],
     ids=["demo", "rest", "text"],
 )
 def test_time_left_of_the_demos_is_within_the_tolerance(tmp_path, monkeypatch, preset, changes):
@@ -137,6 +137,5 @@ def test_time_left_of_the_demos_is_within_the_tolerance(tmp_path, monkeypatch, p
     run_rounds(build(parse_config(values, where=preset), display=display))
     print([[round(seconds) for seconds in (time.process_time() - at, *ends)] for at, *ends in display.forecasts])
     errors = display.list_errors(min_truth_s=15)  # the export takes a few seconds
-    if not errors:
-        pytest.skip("this processor finishes the run within 15 seconds of its first forecast")
+    assert errors
     assert max(map(abs, errors)) <= TOLERANCE

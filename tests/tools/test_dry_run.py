@@ -17,13 +17,13 @@ GB = 10**9
 TRAIN = Measurement(
     peaks={"sample": Usage(gpu=9 * GB, host=8.4 * GB), "train": Usage(gpu=11 * GB, host=5 * GB)},
     after_training=[Usage(gpu=6 * GB, host=5 * GB)] * 2,
-    planned=Usage(gpu=10 * GB, host=8 * GB),
+    planned=Usage(gpu=11 * GB, host=8.4 * GB),
     num_out_of_memory=0,
 )
 EXPORT = Measurement(peaks={"load": Usage(gpu=8 * GB, host=GB)}, after_training=[], planned=None, num_out_of_memory=0)
 
 
-def test_peak_within_tenth_of_plan_passes():
+def test_peak_as_planned_passes():
     assert find_problems([TRAIN, EXPORT]) == []
 
 
@@ -31,8 +31,8 @@ def test_peak_within_tenth_of_plan_passes():
     ("changes", "expected"),
     [
         ({"num_out_of_memory": 1}, "out of GPU memory"),
-        ({"peaks": {"load": Usage(gpu=12 * GB, host=GB)}}, "GPU memory peaks at 12.0 GB"),
-        ({"peaks": {"load": Usage(gpu=GB, host=9 * GB)}}, "host memory peaks at 9.0 GB"),
+        ({"peaks": {"load": Usage(gpu=11.01 * GB, host=GB)}}, "GPU memory peaks at 11.01 GB"),
+        ({"peaks": {"load": Usage(gpu=GB, host=8.41 * GB)}}, "host memory peaks at 8.41 GB"),
     ],
 )
 def test_memory_problem_in_later_command_fails(changes, expected):

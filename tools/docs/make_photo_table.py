@@ -20,6 +20,7 @@ DOCS = Path(__file__).parents[2] / "docs"
 PAGE = DOCS / "results.md"
 RESULTS = DOCS / "results" / "photos.json"
 TABLE_REGION = re.compile(r"(?s)(?<=<!-- photos -->\n).*?(?=<!-- end -->)")
+PLOTTED_METHODS = ("raft", "random")
 OUTCOMES = TypeAdapter(list[Outcome])
 
 
@@ -38,7 +39,7 @@ def take_runs(output: Path) -> None:
     outcomes = [by_key[key] for key in sorted(by_key)]
     lines = ",\n".join(outcome.model_dump_json() for outcome in outcomes)
     RESULTS.write_text(f"[\n{lines}\n]\n", encoding="utf-8")
-    plot(outcomes, DOCS / "images" / "photos-curves.png")
+    plot([outcome for outcome in outcomes if outcome.method in PLOTTED_METHODS], DOCS / "images" / "photos-curves.png")
 
 
 if __name__ == "__main__":

@@ -3,7 +3,7 @@
     .venv/bin/python -m tools.docs.make_plans
 
 `make docs-check` fails while the tables are not what this writes. The simulated figures are those in
-docs/results/dry-run.json, which `python -m tools.simulated_gpu.dry_run.tables` writes.
+docs/results/dry-run.json, which `tools.simulated_gpu.dry_run --save` and `tools.simulated_gpu.dry_run.fits` write.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from raftdiff import RunConfig, plan_run
 from raftdiff.config.loading import load_preset
 from raftdiff.planning.gpus import find_gpu
 from raftdiff.reporting.formatting import format_estimate
+from tools.simulated_gpu.dry_run.results import GPUS, RESULTS
 from tools.simulated_gpu.dry_run.runner import large_presets, write_example_images, write_votes
-from tools.simulated_gpu.dry_run.tables import GPUS, RESULTS
 
 PAGE = Path(__file__).parents[2] / "docs" / "gpu.md"
 NUM_VOTES = 300

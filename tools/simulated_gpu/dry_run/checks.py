@@ -24,7 +24,6 @@ README_SHORTCUTS = {
 }
 NOTEBOOK = "notebook"
 SDXL_GRADIENTS = "sdxl-gradients"
-MAX_EXCESS_OVER_PLAN = 0.1
 MAX_HOST_BYTES = 11e9  # without memory-mapped files
 # Encoded prompts are cached in host memory, up to a limit that short rounds do not reach.
 MAX_GROWTH = Usage(gpu=10_000_000, host=100_000_000)
@@ -103,9 +102,9 @@ def find_problems(measurements: Sequence[Measurement]) -> list[str]:
     for memory, label in (("gpu", "GPU memory"), ("host", "host memory")):
         peak_bytes = getattr(peak, memory)
         planned_bytes = getattr(planned, memory)
-        if peak_bytes > (1 + MAX_EXCESS_OVER_PLAN) * planned_bytes:
+        if peak_bytes > planned_bytes:
             problems.append(
-                f"{label} peaks at {peak_bytes / 1e9:.1f} GB, but `plan` estimates {planned_bytes / 1e9:.1f}"
+                f"{label} peaks at {peak_bytes / 1e9:.2f} GB, but `plan` estimates {planned_bytes / 1e9:.2f}"
             )
         growth = getattr(last_round, memory) - getattr(first_round, memory)
         if growth > getattr(MAX_GROWTH, memory):

@@ -1,14 +1,13 @@
-"""Simulate the figures in the tables of docs/gpu.md, and write them to docs/results/dry-run.json.
+"""Find what fits on each GPU for the table of models in docs/gpu.md, and save it in docs/results/dry-run.json.
 
-    .venv/bin/python -m tools.simulated_gpu.dry_run.tables && .venv/bin/python -m tools.docs.make_plans
+    .venv/bin/python -m tools.simulated_gpu.dry_run.fits && .venv/bin/python -m tools.docs.make_plans
 
-It takes about 35 runs, and over half an hour on two cores. With names of presets or models, it updates only those.
+It takes about 20 runs. With names of models, it updates only those.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -23,14 +22,11 @@ from raftdiff.config.loading import dump_config, parse_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.planning.estimate import estimate_resources
 from raftdiff.planning.gpus import find_gpu
-from tools.simulated_gpu.environment import ROOT
 
-from .checks import find_problems, get_target_gpu, overall_peak, run_scenario
 from .hub import write_hub
-from .runner import CommandError, Measurement, Runner, large_presets, shorten
+from .results import GPUS, save_row
+from .runner import CommandError, Measurement, Runner, shorten
 
-RESULTS = ROOT / "docs" / "results" / "dry-run.json"
-GPUS = ("RTX 3060", "RTX 4080", "RTX 4090", "L40S")  # with 12, 16, 24 and 48 GB
 IMAGE_SIDES = {
     "stable-diffusion-v1-5/stable-diffusion-v1-5": 512,
     "stabilityai/stable-diffusion-xl-base-1.0": 1024,
@@ -40,12 +36,12 @@ IMAGE_SIDES = {
     "Qwen/Qwen-Image": 1024,
 }
 """The models that are tried on every GPU, with the size of their images in pixels."""
-# The optimizer's state exists only from the second step on.
-TWO_STEPS = ("--rounds=1", "--training.steps=2", "--training.epochs=16")
+# A part of the optimizer's state exists only from the second round on.
+TWO_ROUNDS = ("--rounds=2", "--training.steps=1")
 
 
 def train_briefly(config: RunConfig, gpu: str, scratch: Path) -> Measurement | None:
-    """Train for two steps on a simulated GPU. Returns None if the run does not fit, even with smaller batches.
+    """Train for two rounds on a simulated GPU. Returns None if the run does not fit, even with smaller batches.
 
     Raises:
         CommandError: The run failed for another reason.
@@ -53,23 +49,11 @@ def train_briefly(config: RunConfig, gpu: str, scratch: Path) -> Measurement | N
     runner = Runner(folder=Path(mkdtemp(dir=scratch)), hf_home=scratch, gpu=gpu)
     (runner.folder / "run.yaml").write_text(dump_config(config), encoding="utf-8")
     try:
-        return runner.run(["train", "run.yaml", *shorten(config, runner.folder), *TWO_STEPS])[0]
+        return runner.run(["train", "run.yaml", *shorten(config, runner.folder), *TWO_ROUNDS])[0]
     except CommandError as error:
         if not error.is_out_of_memory:
             raise
         return None
-
-
-def simulate_preset(name: str, scratch: Path) -> dict[str, Any]:
-    """Return the peaks of a preset's dry run, on the GPU that it must fit."""
-    gpu = get_target_gpu(name)
-    measurements = run_scenario(name, Runner(folder=Path(mkdtemp(dir=scratch)), hf_home=scratch, gpu=gpu))
-    problems = find_problems(measurements)
-    assert not problems, f"{name} on an {gpu}: {'; '.join(problems)}"
-    peak = overall_peak(measurements)
-    result = {"gpu_gb": round(peak.gpu / 1e9, 1), "host_gb": round(peak.host / 1e9, 1), "smallest_gpu": gpu}
-    print(name, result, flush=True)
-    return result
 
 
 def low_memory_config(path: str, quantization: str | None = None, batch_size: int = 1) -> RunConfig:
@@ -81,7 +65,8 @@ def low_memory_config(path: str, quantization: str | None = None, batch_size: in
         "prompts": "packaged:train",
         "rewards": ["clip"],
         "sampling": {"batch_size": batch_size, "samples_per_prompt": 4, "num_inference_steps": 4},
-        "training": {"batch_size": batch_size, "micro_batch_size": batch_size, "epochs": 16},
+        # Without the timesteps, a model that takes so few steps would count as distilled, and train with AdamW.
+        "training": {"batch_size": batch_size, "micro_batch_size": batch_size, "timesteps": "balanced"},
     }
     return resolve(parse_config(settings, where=path))
 
@@ -97,8 +82,8 @@ def planned_peaks(path: str) -> Iterator[tuple[str | None, int, float]]:
             yield quantization, batch_size, max(estimate.memory(0, batch_size).values())
 
 
-def simulate_model(path: str, candidates: list[tuple[str | None, int, float]], scratch: Path) -> dict[str, Any]:
-    """For each GPU, find the first candidate that is planned to fit and then never runs out of memory."""
+def simulate_model(path: str, candidates: list[tuple[str | None, int, float]], scratch: Path) -> None:
+    """For each GPU, save the first candidate that is planned to fit and then never runs out of memory."""
     results: dict[str, Any] = dict.fromkeys(GPUS)
     passed: dict[tuple[str | None, int], dict[str, Any]] = {}  # what fits a GPU also fits the larger ones
     for gpu in GPUS:
@@ -118,31 +103,22 @@ def simulate_model(path: str, candidates: list[tuple[str | None, int, float]], s
             results[gpu] = passed[quantization, batch_size]
             break
         print(path, gpu, results[gpu], flush=True)
-    return {"pixels": IMAGE_SIDES[path], "gpus": results}
+    save_row("models", path, {"pixels": IMAGE_SIDES[path], "gpus": results})
 
 
 def main() -> None:
-    available = [*large_presets(), *IMAGE_SIDES]
-    parser = argparse.ArgumentParser(prog="python -m tools.simulated_gpu.dry_run.tables", description=__doc__)
-    parser.add_argument("names", nargs="*", default=available, metavar="NAME", help="presets and models (default: all)")
+    parser = argparse.ArgumentParser(prog="python -m tools.simulated_gpu.dry_run.fits", description=__doc__)
+    parser.add_argument("paths", nargs="*", default=list(IMAGE_SIDES), metavar="MODEL", help="default: all")
     parser.add_argument("--jobs", type=int, default=2, help="runs at once")
     args = parser.parse_args()
-    if unknown := set(args.names) - set(available):
-        parser.error(f"there is no preset or model {min(unknown)}; choose from {', '.join(available)}")
-    paths = [name for name in args.names if name in IMAGE_SIDES]
-    preset_names = [name for name in args.names if name not in IMAGE_SIDES]
+    if unknown := set(args.paths) - set(IMAGE_SIDES):
+        parser.error(f"there is no model {min(unknown)}; choose from {', '.join(IMAGE_SIDES)}")
 
-    results = json.loads(RESULTS.read_text(encoding="utf-8"))
     with TemporaryDirectory(prefix="raftdiff-dry-run-") as folder, ThreadPoolExecutor(args.jobs) as pool:
         scratch = Path(folder)
         write_hub(scratch / "hub")
-        candidates = [list(planned_peaks(path)) for path in paths]  # planning is not thread-safe
-        models = pool.map(partial(simulate_model, scratch=scratch), paths, candidates)
-        presets = pool.map(partial(simulate_preset, scratch=scratch), preset_names)
-        results["models"].update(zip(paths, models, strict=True))
-        results["presets"].update(zip(preset_names, presets, strict=True))
-    RESULTS.write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
-    print(f"wrote {RESULTS}")
+        candidates = [list(planned_peaks(path)) for path in args.paths]  # planning is not thread-safe
+        list(pool.map(partial(simulate_model, scratch=scratch), args.paths, candidates))
 
 
 if __name__ == "__main__":

@@ -111,18 +111,17 @@ def build_pipeline_quantization(model: ModelConfig, path: str, device: str) -> A
     return diffusers.PipelineQuantizationConfig(quant_mapping=mapping)
 
 
-def apply_autocast_to_4bit_layers(model: torch.nn.Module) -> None:
-    """Make the 4-bit linear layers of `model` return the autocast dtype, as `torch.nn.Linear` does.
+def apply_autocast_to_quantized_layers(model: torch.nn.Module) -> None:
+    """Make the quantized linear layers of `model` return the autocast dtype, as `torch.nn.Linear` does.
 
-    bitsandbytes returns the dtype of the input, and LayerNorm outputs fp32 under autocast. A transformer's residual
-    stream would become fp32, which doubles the activations that training keeps: 5 GB more for FLUX.1 at 512 pixels.
+    bitsandbytes and torchao's int8 return the dtype of the input, and LayerNorm outputs fp32 under autocast. A
+    transformer's residual stream would become fp32, which doubles the activations that training keeps.
 
     Args:
-        model: any model. One without 4-bit layers is not changed.
+        model: any model. One without quantized layers is not changed.
     """
     for layer in model.modules():
-        # The layer of bitsandbytes, in any family. peft's wrapper has the same name, but is not a `Linear`.
-        if type(layer).__name__ == "Linear4bit" and isinstance(layer, torch.nn.Linear):
+        if isinstance(layer, torch.nn.Linear) and get_quantized_format(layer):
             layer.register_forward_pre_hook(_cast_input_to_autocast_dtype)
 
 

@@ -14,7 +14,7 @@ from raftdiff.config.schema import ImageSize, ModelConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.suggestions import suggest_name
 from raftdiff.pipelines.pipeline_utils import check_weights_for_training, get_denoiser, get_device
-from raftdiff.pipelines.quantization import apply_autocast_to_4bit_layers
+from raftdiff.pipelines.quantization import apply_autocast_to_quantized_layers
 from raftdiff.runtime import _compat
 
 from .attention import set_attention
@@ -61,7 +61,7 @@ def configure_pipeline(
         _explain_clip_skip(pipeline, clip_skip)
         _patch_clip_skip(pipeline)
     configure_scheduler(pipeline, model, num_inference_steps)
-    apply_autocast_to_4bit_layers(denoiser)
+    apply_autocast_to_quantized_layers(denoiser)
     _compat.exclude_loras_from_dtype(denoiser)
     if model.attention != "sdpa":
         set_attention(denoiser, model.attention, device)

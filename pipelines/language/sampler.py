@@ -31,7 +31,7 @@ from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.policy import Kwargs
 from raftdiff.core.types import NON_FINITE_LOG_PROBS, Completion, Prompt, Sample, pad_rows
 from raftdiff.pipelines.pipeline_utils import raise_recompile_limit
-from raftdiff.pipelines.quantization import apply_autocast_to_4bit_layers
+from raftdiff.pipelines.quantization import apply_autocast_to_quantized_layers
 from raftdiff.pipelines.sampler import PipelineSampler, SamplingContext
 from raftdiff.runtime import _compat
 from raftdiff.runtime.devices.memory import to_device
@@ -335,7 +335,7 @@ def prepare_model(config: RunConfig, language_model: LanguageModel, device: torc
     device = device or next(transformer.parameters()).device
     if config.model.attention != "sdpa":
         set_attention(transformer, config.model.attention)
-    apply_autocast_to_4bit_layers(transformer)
+    apply_autocast_to_quantized_layers(transformer)
     precision = resolve_dtype(config.training.precision, device)
     check_weights_dtype(transformer.dtype, DTYPES[precision], device)
     return {

@@ -203,8 +203,9 @@ def test_lora_is_not_rounded_to_quantized_weights(save_model, tmp_path: Path):
 
 
 @needs_gpu
-def test_nf4_keeps_residual_stream_in_autocast_dtype(save_model):
-    model = ModelConfig(path=save_model("flux"), quantization="nf4", dtype="bf16")
+@pytest.mark.parametrize("quantization", FORMATS)
+def test_residual_stream_stays_in_autocast_dtype(quantization: Any, save_model):
+    model = ModelConfig(path=save_model("flux"), quantization=quantization, dtype="bf16")
     pipeline = load_pipeline(model, "cuda")
     configure_pipeline(pipeline, model)
     policy = make_policy("flux", pipeline, precision="bf16")

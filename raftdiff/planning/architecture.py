@@ -14,9 +14,12 @@ import yaml
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.pipelines.diffusion.loading import build_empty_components, resolve_config_path
+from raftdiff.pipelines.pipeline_utils import get_model_index_entries, read_model_index
 from raftdiff.runtime.network.downloads import find_cached_model_index
 
 KNOWN_ARCHITECTURES = yaml.safe_load(Path(__file__).with_name("architectures.yaml").read_text(encoding="utf-8"))
+# Pipelines share this one. Its own configuration may not be on the machine, as for a single file.
+SAFETY_CHECKER = KNOWN_ARCHITECTURES["stable-diffusion-v1-5/stable-diffusion-v1-5"]["safety_checker"]
 DEFAULT_RESOLUTION = 1024  # pixels, for models whose configuration has no size
 VAE_SCALE_FACTOR = 8
 PATCH_SIZE = 2
@@ -55,6 +58,9 @@ def build_meta_components(model: ModelConfig) -> dict[str, torch.nn.Module] | No
             with torch.device("meta"):
                 return {name: build_component(**values) for name, values in architecture.items()}
         components = build_empty_components(model)
+        if "safety_checker" in get_model_index_entries(read_model_index(source, model.revision)):
+            with torch.device("meta"):
+                components["safety_checker"] = build_component(**SAFETY_CHECKER)
     except (RaftdiffError, OSError, ValueError):  # the libraries raise the last two for missing files
         return None
     has_denoiser = "unet" in components or "transformer" in components

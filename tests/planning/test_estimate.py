@@ -27,6 +27,7 @@ from raftdiff.planning.profile import Kernel, ModelProfile, PassCost
 from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.planning.summary import describe_memory_shortage
 from support import tiny_models
+from tools.simulated_gpu.dry_run.hub import write_hub
 
 SDXL = "stabilityai/stable-diffusion-xl-base-1.0"
 FLUX = "black-forest-labs/FLUX.1-dev"
@@ -52,6 +53,14 @@ def pick_denoiser(parts: dict[str, torch.nn.Module]) -> Any:
 def test_published_architectures_have_their_published_size(path):
     denoiser = pick_denoiser(build_meta_components(ModelConfig(path=path)) or {})
     assert round(sum(p.numel() for p in denoiser.parameters()) / 1e6) == DENOISERS[path]
+
+
+@pytest.mark.slow
+def test_downloaded_model_keeps_its_safety_checker(tmp_path):
+    write_hub(tmp_path)
+    [folder] = tmp_path.glob("*stable-diffusion-v1-5/snapshots/*")
+    components = build_meta_components(ModelConfig(path=str(folder))) or {}
+    assert round(sum(p.numel() for p in components["safety_checker"].parameters()) / 1e6) == 303
 
 
 @pytest.mark.slow

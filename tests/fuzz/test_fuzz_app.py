@@ -132,7 +132,8 @@ def test_app_rejects_cross_site_request(app, valid_request, headers):
     with assert_no_traceback():
         status, body = app.request(*valid_request, headers)
     assert status >= 400
-    assert FOREIGN_HOST.encode() not in body
+    advice = f"restart it with --allow-host {FOREIGN_HOST} added"  # for the user of a proxy, in plain text
+    assert FOREIGN_HOST.encode() not in body.removesuffix(advice.encode())
 
 
 @given(route=st.sampled_from([f"{API}file=", "/static/", "/"]), data=st.data())

@@ -80,9 +80,14 @@ def presets_table(results: dict[str, Any]) -> str:
         ]
         for gpu, plan in plans.items():
             fits = GPUS.index(gpu) >= GPUS.index(simulated["smallest_gpu"])
-            row.append(format_estimate(plan.total_seconds) if fits else "too small")
+            row.append(format_time(plan.total_seconds) if fits else "too small")
         rows.append(row)
     return markdown_table(rows)
+
+
+def format_time(seconds: float) -> str:
+    """Format a time to the minute below three hours, where `plan` rounds to five."""
+    return f"{seconds / 60:.0f} min" if seconds < 3 * 3600 else format_estimate(seconds)
 
 
 def markdown_table(rows: list[list[str]]) -> str:

@@ -1,13 +1,16 @@
-"""The conditions under which `make dry-run` fails."""
+"""The conditions under which `make dry-run` fails, and the figures that it saves."""
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 
 import pytest
 
 from raftdiff.config.loading import load_preset
 from raftdiff.planning.gpus import find_gpu
+from tools.simulated_gpu.dry_run import __main__ as command
+from tools.simulated_gpu.dry_run import results
 from tools.simulated_gpu.dry_run.checks import find_problems, get_target_gpu
 from tools.simulated_gpu.dry_run.hub import PIPELINES
 from tools.simulated_gpu.dry_run.runner import Measurement, large_presets
@@ -63,3 +66,17 @@ def test_preset_runs_on_gpu_that_it_must_fit(name, gigabytes):
 @pytest.mark.parametrize("name", large_presets())
 def test_simulated_hub_has_model_of_each_preset(name):
     assert load_preset(name).model.path in PIPELINES
+
+
+@pytest.mark.parametrize(
+    ("save", "num_out_of_memory", "expected"),
+    [(True, 0, {"gpu_gb": 11.0, "host_gb": 8.4, "smallest_gpu": "RTX 3060"}), (True, 1, "old"), (False, 0, "old")],
+    ids=["saved", "failed", "not-asked"],
+)
+def test_save_replaces_only_the_row_of_a_passing_preset(tmp_path, monkeypatch, save, num_out_of_memory, expected):
+    path = tmp_path / "dry-run.json"
+    path.write_text(json.dumps({"presets": {"sdxl-taste": "old", "klein": "old"}}), encoding="utf-8")
+    monkeypatch.setattr(results, "RESULTS", path)
+    monkeypatch.setattr(command, "run_scenario", lambda *_: [replace(TRAIN, num_out_of_memory=num_out_of_memory)])
+    command.check_scenario("sdxl-taste", scratch=tmp_path, gpu=None, verbose=False, save=save)
+    assert json.loads(path.read_text(encoding="utf-8")) == {"presets": {"sdxl-taste": expected, "klein": "old"}}

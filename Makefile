@@ -165,8 +165,9 @@ test-servers: $(TEST) $(CONVERTERS)/.installed ## Test judges, teachers and expo
 		|| micromamba create --quiet --yes --prefix "$(OLLAMA)" --override-channels --channel conda-forge 'ollama=0.24.0=cpu*'
 	@$(PYTEST) -m servers tests/servers
 
+# After a crash, Wine may hang instead of exiting.
 test-windows: $(PACKAGE) ## Test storage, a killed demo and the app's queue on a Windows Python; installs Wine and 3 GB.
-	@OMP_NUM_THREADS=1 tools/wine.sh -m pytest -m "not slow" tests/storage tests/windows
+	@OMP_NUM_THREADS=1 timeout --foreground 30m tools/wine.sh -m pytest -m "not slow" tests/storage tests/windows
 
 # Processors as torch, MKL and oneDNN would use them. The names are those in /proc/cpuinfo, or begin them.
 sse4 := ATEN_CPU_CAPABILITY=default MKL_ENABLE_INSTRUCTIONS=SSE4_2 ONEDNN_MAX_CPU_ISA=SSE41

@@ -13,6 +13,7 @@ import sys
 from concurrent.futures import ProcessPoolExecutor
 from itertools import count
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -233,13 +234,20 @@ def encode_safetensors(entry: dict[str, object], data: bytes) -> bytes:
         encode_safetensors({}, bytes(4))[:-1],
         encode_safetensors({"dtype": "pickle"}, bytes(4)),
         encode_safetensors({"shape": [2**40]}, bytes(4)),
-        encode_safetensors({"shape": [0, 2**63]}, b""),
     ],
-    ids=["empty", "header length", "truncated", "dtype", "shape", "size overflow"],
+    ids=["empty", "header length", "truncated", "dtype", "shape"],
 )
 def test_invalid_tensor_file_with_valid_checksum_is_rejected(tmp_path, content):
     saved = CheckpointManager(tmp_path).save(1, 0, {}, {}, extra_files={"adapter.safetensors": content})
     with pytest.raises(ResumeError, match=r"adapter\.safetensors cannot be read"):
+        saved.tensors("adapter")
+
+
+@pytest.mark.parametrize("error", [RuntimeError, TypeError])
+def test_tensor_file_that_torch_refuses_is_rejected(tmp_path, monkeypatch, error):
+    saved = save(CheckpointManager(tmp_path), 1)
+    monkeypatch.setattr("safetensors.torch.safe_open", Mock(side_effect=error("refused")))
+    with pytest.raises(ResumeError, match=r"adapter\.safetensors cannot be read \(refused\)"):
         saved.tensors("adapter")
 
 

@@ -334,7 +334,7 @@ class Lora(Adapter):
         for name, tensor in self.state().items():
             tensor = tensor.detach().cpu().contiguous()
             state[name] = tensor * scales[get_layer_name(name)] if name.endswith((LORA_B, BIAS)) else tensor
-        header = self._build_header(metadata)
+        header = build_header({**self.base_metadata, **metadata})
         if format == "kohya":
             return save_kohya(path, self.pipeline, state, header, dtype)
         if supports_diffusers_lora(self.pipeline, self.denoiser):
@@ -364,14 +364,6 @@ class Lora(Adapter):
             file = path / SAFETENSORS_WEIGHTS_NAME
             write_safetensors(file, cast_state(peft_state, dtype), header)
         return []
-
-    def _build_header(self, metadata: Mapping[str, str]) -> dict[str, str]:
-        """Return the header entries that all formats have."""
-        header = {"format": "pt"}
-        for key, value in {**self.base_metadata, **metadata}.items():
-            prefix = "" if key.startswith(SHARED_PREFIXES) else METADATA_PREFIX
-            header[prefix + key] = value
-        return header
 
     # -- verifying a saved LoRA -----------------------------------------------------------------------------------
 
@@ -632,6 +624,15 @@ def _round_like_reloaded(layer: LoraLayer, saved_dtype: torch.dtype) -> list[tup
             value = value.to(saved_dtype)
         rounded.append((parameter, value.to(reloaded.dtype)))
     return rounded
+
+
+def build_header(metadata: Mapping[str, str]) -> dict[str, str]:
+    """Return the header entries that all formats have. Names that are not shared with other programs get a prefix."""
+    header = {"format": "pt"}
+    for key, value in metadata.items():
+        prefix = "" if key.startswith(SHARED_PREFIXES) else METADATA_PREFIX
+        header[prefix + key] = value
+    return header
 
 
 def _build_saved_config(config: LoraConfig) -> LoraConfig:

@@ -21,7 +21,6 @@ from raftdiff.core.registry import POLICIES
 from raftdiff.core.reward import Reward, WeightedReward
 from raftdiff.core.types import Prompt
 from raftdiff.data.captions import TrainingData
-from raftdiff.data.lora_headers import parse_tag_counts
 from raftdiff.data.references import describe_references, load_references
 from raftdiff.data.user_data import describe_captions
 from raftdiff.loop.run import Run
@@ -59,7 +58,7 @@ from .resolve import (
     trains_on_references,
 )
 from .rewards import as_reward, build_reward
-from .triggers import describe_triggers, read_lora_header
+from .triggers import describe_triggers
 from .user_data import RegularizedData, count_regularized, find_user_data, read_user_data
 
 if TYPE_CHECKING:
@@ -222,7 +221,6 @@ def build(
         prompts=prompts,
         held_out=held_out,
         other_prompts=other_prompts,
-        initial_tags=parse_tag_counts(read_lora_header(config.adapter.init_from)) if config.adapter.init_from else None,
         data=data,
         held_out_data=held_out_data,
         data_fingerprint=data_fingerprint + votes_fingerprint,

@@ -141,7 +141,7 @@ def check_run(
     if key := find_url_with_password(config.model_dump(mode="json")):
         raise ConfigError(
             f"{key} has a password, which would be saved in the run folder: leave only the name before the @, and set "
-            "the password in the environment (docs/troubleshooting.md#passwords)"
+            "the password in the environment (docs/troubleshooting.md#keys-and-passwords)"
         )
     _check_references(config, reward_objects or {})
     _check_accepted_losses(config)

@@ -24,7 +24,7 @@ def run(args: Namespace, console: Console) -> None:
         return
     if args.format == "kohya":  # a single file has no model card, so it is uploaded with the run's LoRA folder
         folder = export_lora(args.folder, round=args.round, strength=args.strength, model=args.model)
-        url = push_to_hub(folder, args.push_to_hub, private=args.private, files=[path])
+        url = push_to_hub(folder, args.push_to_hub, private=not args.public, files=[path])
     else:
-        url = push_to_hub(path, args.push_to_hub, private=args.private)
+        url = push_to_hub(path, args.push_to_hub, private=not args.public)
     console.print(f"pushed  {url}", soft_wrap=True)

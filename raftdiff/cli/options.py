@@ -248,7 +248,9 @@ def add_export_options(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--push-to-hub", metavar="USER/NAME", help="upload the export and its model card to the Hugging Face Hub"
     )
-    parser.add_argument("--private", action="store_true", help="make the Hub repository private if it is new")
+    visibility = parser.add_mutually_exclusive_group()
+    visibility.add_argument("--private", action="store_true", help="make a new Hub repository private (the default)")
+    visibility.add_argument("--public", action="store_true", help="make a new Hub repository public")
 
 
 def add_feedback_options(parser: ArgumentParser) -> None:

@@ -314,7 +314,8 @@ class ServerConfig(BaseConfig):
     model: str
     """Name of the model on the server."""
     api_key_env: str = "OPENAI_API_KEY"
-    """Environment variable that holds the API key. It may be unset."""
+    """Environment variable that holds the API key. It may be unset. The key is sent only to its own hosts
+    (docs/troubleshooting.md#keys-and-passwords)."""
     concurrency: PositiveInt = 8
     """Maximum number of simultaneous requests, out of the `sampling.batch_size` in a batch."""
     timeout_s: PositiveFloat = 120.0

@@ -15,6 +15,7 @@ from raftdiff.config.schema import DataConfig
 from raftdiff.core.commands import format_pip_install
 from raftdiff.core.errors import DataError, MissingExtraError, truncate
 from raftdiff.storage.file_errors import wrap_read_errors
+from raftdiff.storage.object_store import check_credentials
 
 from . import image_folders
 from .captions import TrainingData
@@ -244,6 +245,7 @@ def _list_remote_files(path: str) -> list[str]:
         return _list_hub_files(dataset[1], dataset[2] or TRAIN)
     import fsspec
 
+    check_credentials(path)
     filesystem, pattern = fsspec.url_to_fs(path)
     if filesystem.isdir(pattern):
         pattern = f"{pattern.rstrip('/')}/*.parquet"

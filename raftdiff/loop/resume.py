@@ -130,6 +130,7 @@ def _check_folder(run: Run, context: Context, *, resume: bool) -> None:
         if context.is_main:
             with wrap_os_errors(folder):
                 restore_replaced_folders(folder)
+    run.remote_copy.check_writable()
     context.wait_for_everyone()  # all processes must find the same checkpoints
 
 
@@ -198,7 +199,7 @@ def back_up_run(run: Run, context: Context) -> Iterator[None]:
     Raises:
         OutageError: the block has finished, but the object store stayed unreachable.
     """
-    run.remote_copy.update()  # warns of a URI that is not writable before the first round
+    run.remote_copy.update()
     try:
         yield
     except BaseException:

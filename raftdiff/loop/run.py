@@ -58,8 +58,6 @@ class Run:
     """The evaluation prompts."""
     other_prompts: Sequence[Prompt] = ()
     """Prompts of other kinds, for the final evaluation."""
-    initial_tags: dict[str, dict[str, int]] | None = None
-    """The `ss_tag_frequency` of `adapter.init_from`, which the exported LoRA keeps."""
     data: Sequence[Example] = ()
     """User-supplied outputs or preference pairs, mixed into each round's examples or trained on alone."""
     held_out_data: Sequence[Example] = ()

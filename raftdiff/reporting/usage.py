@@ -2,7 +2,26 @@
 
 from __future__ import annotations
 
+import re
+from pathlib import Path, PureWindowsPath
+
 from raftdiff.config.schema import RunConfig
+
+
+def is_hub_id(path: str) -> bool:
+    """Return True if the path of a model or LoRA names a repository of the Hugging Face Hub."""
+    return bool(re.fullmatch(r"\w[\w.-]*/\w[\w.-]*", path)) and not Path(path).exists()
+
+
+def get_public_name(path: str) -> str:
+    """Name a model or LoRA for others: by its hub id, or else without the folders and the query around its name.
+
+    >>> get_public_name("/home/me/models/pony.safetensors")
+    'pony.safetensors'
+    """
+    if is_hub_id(path):
+        return path
+    return PureWindowsPath(path.partition("?")[0]).name  # it takes both kinds of slashes
 
 
 def describe_usage(config: RunConfig, file_name: str | None) -> list[str]:
@@ -28,7 +47,7 @@ def describe_requirements(config: RunConfig, *, has_file: bool) -> list[str]:
         if config.adapter.init_from:
             sentences.append("It replaces the LoRA that it was trained from.")
         for lora in config.model.loras:
-            sentences.append(f"Also load the LoRA {lora.path} at strength {lora.weight:g}.")
+            sentences.append(f"Also load the LoRA {get_public_name(lora.path)} at strength {lora.weight:g}.")
     if config.triggers:
         triggers = " or ".join(f'"{trigger}"' for trigger in config.triggers)
         sentences.append(f"Put the trigger {triggers} in your prompts.")

@@ -220,9 +220,16 @@ def _exchange(first: Path, second: Path) -> bool:
 def write_csv(path: Path, header: Iterable[str], rows: Iterable[Iterable[object]]) -> None:
     """Write a CSV file atomically. None becomes an empty cell.
 
+    A text that a spreadsheet would run as a formula, such as `=1+1`, gets an apostrophe in front.
+
     Raises:
         StorageError: the file cannot be written.
     """
     text = io.StringIO()
-    csv.writer(text).writerows([header, *rows])
+    csv.writer(text).writerows(map(_escape_formula, row) for row in (header, *rows))
     write_file(path, text.getvalue().encode())
+
+
+def _escape_formula(cell: object) -> object:
+    is_formula = isinstance(cell, str) and cell.lstrip().startswith(("=", "+", "-", "@"))
+    return f"'{cell}" if is_formula else cell

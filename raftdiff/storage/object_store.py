@@ -13,8 +13,10 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, TypeVar
+from urllib.parse import urlsplit
 
-from raftdiff.core.errors import OutageError, StorageError, mask_passwords, truncate
+from raftdiff.config.key_hosts import format_key_advice, is_key_for
+from raftdiff.core.errors import ConfigError, OutageError, StorageError, mask_passwords, truncate
 
 if TYPE_CHECKING:
     from fsspec import AbstractFileSystem
@@ -36,26 +38,49 @@ TRANSIENT_ERRORS = {
 }
 TRANSIENT_ERRNOS = {errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH}
 TRANSIENT_HTTP_STATUSES = {408, 429, 500, 502, 503, 504}
+BUCKET_PROTOCOLS = {"s3", "s3a", "gs", "gcs", "az", "abfs", "abfss", "oss", "oci", "hf"}
+"""Their URIs name a bucket of a fixed service, not a host. Folders exist only as parts of names."""
+
+
+def check_credentials(uri: str) -> None:
+    """Check that opening a URI sends fsspec's settings, such as FSSPEC_SFTP_PASSWORD, only to a host that they are for.
+
+    Raises:
+        ConfigError: fsspec has settings for the protocol, and the environment does not permit the host.
+    """
+    import fsspec
+
+    for link in uri.split("::"):  # as in simplecache::sftp://host
+        url = urlsplit(link)
+        names_bucket = url.scheme in BUCKET_PROTOCOLS and "@" not in url.netloc  # Azure has CONTAINER@HOST too
+        if not url.netloc or names_bucket:
+            continue
+        name = f"FSSPEC_{url.scheme.upper()}"
+        has_settings = fsspec.config.apply_config(fsspec.get_filesystem_class(url.scheme), {})
+        if has_settings and not is_key_for(name, link):
+            raise ConfigError(format_key_advice(name, link))
 
 
 def upload_file(path: Path, remote_uri: str, *, retry: bool) -> None:
-    """Upload a file, and create its remote folder if necessary. With `retry`, wait through an outage.
+    """Upload a file, and create its remote folder if necessary, but no bucket. With `retry`, wait through an outage.
 
     Raises:
         StorageError: the upload fails.
     """
+    is_in_bucket = any(link.partition("://")[0] in BUCKET_PROTOCOLS for link in remote_uri.split("::"))
 
     def upload(filesystem: AbstractFileSystem, remote_path: str) -> None:
-        filesystem.makedirs(str(PurePosixPath(remote_path).parent), exist_ok=True)
+        if not is_in_bucket:  # there, `makedirs` creates the bucket if the credentials cannot see all of it
+            filesystem.makedirs(str(PurePosixPath(remote_path).parent), exist_ok=True)
         filesystem.put_file(str(path), remote_path)
 
     _request(remote_uri, upload, retry=retry)
 
 
 def remove_remote(remote_uri: str, *, retry: bool) -> None:
-    """Delete a remote file or folder, if it exists. With `retry`, wait through an outage."""
+    """Delete a remote file, if it exists. With `retry`, wait through an outage."""
     with suppress(FileNotFoundError):
-        _request(remote_uri, lambda filesystem, remote_path: filesystem.rm(remote_path, recursive=True), retry=retry)
+        _request(remote_uri, lambda filesystem, remote_path: filesystem.rm_file(remote_path), retry=retry)
 
 
 def list_remote_names(remote_uri: str) -> list[str]:
@@ -102,6 +127,7 @@ def _request(
     has_warned = False
     while True:
         try:
+            check_credentials(remote_uri)
             filesystem, remote_path = fsspec.url_to_fs(remote_uri, use_listings_cache=False)
             return operation(filesystem, remote_path)
         except FileNotFoundError:

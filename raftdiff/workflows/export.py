@@ -27,7 +27,6 @@ from raftdiff.core.errors import ConfigError, ExportMismatchError, StorageError,
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.policy import LoraFormat
 from raftdiff.core.types import Sample
-from raftdiff.data.lora_headers import parse_tag_counts
 from raftdiff.reporting.model_card import (
     MODEL_CARD_FILE,
     PATH_PLACEHOLDER,
@@ -38,6 +37,7 @@ from raftdiff.reporting.model_card import (
     format_skipped_layers,
 )
 from raftdiff.reporting.sidecars import write_sidecars
+from raftdiff.reporting.usage import get_public_name
 from raftdiff.runtime.devices.memory import list_modules
 from raftdiff.runtime.devices.precision import DTYPES
 from raftdiff.runtime.devices.torch_state import default_torch_state
@@ -58,6 +58,9 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 MAX_SHARD_SIZE = "50GB"  # ComfyUI reads no shards, and diffusers' default of 10 GB would split SDXL's UNet in fp32
+BASE_ENTRIES = ("raftdiff.base_fingerprint", "raftdiff.base_dtype")  # of a header; they need the model's weights
+SETTINGS_ENTRY = "raftdiff.config"
+PATH_KEYS = ("_name_or_path", "name_or_path")  # where diffusers and transformers record what they have loaded
 
 
 class _ExportOptions(BaseConfig):
@@ -138,10 +141,9 @@ def convert_for_comfyui(run: RunLike, output: Path, *, round: int | None = None)
         ResumeError: the run has not finished that round.
         WeightsError: the LoRA is missing or corrupt, or the configuration of the model cannot be read.
     """
-    from diffusers.loaders.lora_base import LORA_ADAPTER_METADATA_KEY
-
     from raftdiff.pipelines.diffusion.loading import build_meta_pipeline
     from raftdiff.pipelines.lora.kohya import COMFYUI_DTYPE, save_kohya
+    from raftdiff.pipelines.lora.lora import build_header
     from raftdiff.pipelines.lora.read import read_lora
 
     with open_run(run, round=round) as saved:
@@ -155,8 +157,9 @@ def convert_for_comfyui(run: RunLike, output: Path, *, round: int | None = None)
         raise ConfigError(f"a DoRA can only be converted with the weights of its model: run `{command}`")
     pipeline = build_meta_pipeline(config.model)
     state = read_lora(lora, pipeline)
-    header = read_lora_header(lora) | build_modelspec(config, _list_saved_samples(config, lora))
-    header.pop(LORA_ADAPTER_METADATA_KEY, None)  # it has diffusers' layer names
+    base_entries = {key: value for key, value in read_lora_header(lora).items() if key in BASE_ENTRIES}
+    metadata = build_provenance(config) | build_modelspec(config, _list_saved_samples(config, lora))
+    header = base_entries | build_header(metadata)
     with publish_safetensors(output) as staged:
         skipped_layers = save_kohya(staged, pipeline, state, header, COMFYUI_DTYPE)
     if skipped_layers:
@@ -176,9 +179,9 @@ def _format_suffix(round: int | None, strength: float) -> str:
     return suffix if strength == 1 else f"{suffix}-strength-{strength:g}"
 
 
-def _build_header(config: RunConfig, lora: Path) -> dict[str, str]:
-    """Describe the run, with the tags that its LoRA has, because the captions may be gone."""
-    return build_provenance(config, initial_tags=parse_tag_counts(read_lora_header(lora)))
+def _has_settings(lora: Path) -> bool:
+    """Return True if a LoRA has all settings of its run in its header and its model card, as up to 0.8.0."""
+    return SETTINGS_ENTRY in read_lora_header(lora)
 
 
 def _write_kohya_file(saved: SavedRun, strength: float, target: Path, dtype: Dtype) -> None:
@@ -189,7 +192,7 @@ def _write_kohya_file(saved: SavedRun, strength: float, target: Path, dtype: Dty
     lora = saved.find_lora()
     policy = _load_policy(saved, lora, strength)
     samples = _list_saved_samples(config, lora)
-    metadata = _build_header(config, lora) | build_modelspec(config, samples)
+    metadata = build_provenance(config) | build_modelspec(config, samples)
     with TemporaryDirectory() as scratch, wrap_os_errors(Path(scratch)):
         file = Path(scratch) / target.name
         with _warn_on_mismatch(target):
@@ -213,11 +216,12 @@ def _write_lora_folder(saved: SavedRun, strength: float, target: Path, dtype: Dt
     policy = _load_policy(saved, lora, strength)
     with publish_folder(target, meta=read_meta(lora)) as staging:
         with _warn_on_mismatch(target):
-            policy.export(staging, _build_header(saved.config, lora), dtype=dtype)
+            policy.export(staging, build_provenance(saved.config), dtype=dtype)
         for file in staging.glob("*.safetensors"):
             sort_header(file)
         for name in (MODEL_CARD_FILE, PREVIEW_FILE):
-            if (lora / name).exists() and strength == 1:  # they show the results at full strength
+            # They show the results at full strength.
+            if (lora / name).exists() and strength == 1 and not _has_settings(lora):
                 shutil.copy(lora / name, staging)
 
 
@@ -427,7 +431,7 @@ def _compare_with_saved(pipeline: object, saved_model: ModelConfig) -> str | Non
     return None
 
 
-def push_to_hub(folder: str | Path, repo: str, *, private: bool = False, files: Sequence[str | Path] = ()) -> str:
+def push_to_hub(folder: str | Path, repo: str, *, private: bool = True, files: Sequence[str | Path] = ()) -> str:
     """Upload an export to the Hugging Face Hub, like `raftdiff export --push-to-hub`.
 
     The token comes from `HF_TOKEN` or from `hf auth login`.
@@ -435,29 +439,35 @@ def push_to_hub(folder: str | Path, repo: str, *, private: bool = False, files: 
     Args:
         folder: the `lora` folder of a run, or a folder from `export_lora` or `export_merged`.
         repo: the repository, as `user/name`. It is created if it does not exist.
-        private: whether a new repository is private.
+        private: whether a new repository is private. One that exists stays as it is.
         files: additional files to upload, such as a kohya export.
 
     Returns:
         The URL of the repository.
 
     Raises:
-        ConfigError: `folder` is not a LoRA folder or an export.
+        ConfigError: `folder` is not a LoRA folder or an export, or its LoRA holds the settings of its run.
         StorageError: the Hub cannot be reached, or rejects the upload.
 
     Examples:
-        >>> raftdiff.push_to_hub("runs/demo/lora", "me/demo-lora", private=True)
+        >>> raftdiff.push_to_hub("runs/demo/lora", "me/demo-lora")
         'https://huggingface.co/me/demo-lora'
     """
     folder = expand_path(folder)
     if not (folder / MANIFEST).is_file():  # a whole run folder would publish its prompts and samples
         raise ConfigError(f"{folder} is not an exported folder; pass the `lora` folder of a run, or an export")
+    if _has_settings(folder):
+        raise ConfigError(
+            f"the LoRA in {folder} holds all settings of its run, with paths and prompts: write one without them with "
+            "`raftdiff export RUN --output FOLDER`, and push that"
+        )
     with TemporaryDirectory() as scratch:
         staging = Path(scratch)
         # The manifest has a hash of the model card, which changes below.
         shutil.copytree(folder, staging, dirs_exist_ok=True, ignore=shutil.ignore_patterns(MANIFEST))
         for file in files:
             shutil.copy(expand_path(file), staging)
+        _remove_local_paths(staging)
         model_card = staging / MODEL_CARD_FILE
         if model_card.exists():
             model_card.write_text(
@@ -465,7 +475,7 @@ def push_to_hub(folder: str | Path, repo: str, *, private: bool = False, files: 
             )
         api = HfApi()
         try:
-            url = api.create_repo(repo, private=private or None, exist_ok=True)
+            url = api.create_repo(repo, private=private, exist_ok=True)
             api.upload_folder(repo_id=repo, folder_path=staging, commit_message="Upload a LoRA trained with raftdiff")
         except Exception as error:  # the hub, its client and the network each have their own errors
             reason = " ".join(str(error).split())[:300]
@@ -475,3 +485,11 @@ def push_to_hub(folder: str | Path, repo: str, *, private: bool = False, files: 
                 f"the same command again. The files are in {folder}"
             ) from error
     return str(url)
+
+
+def _remove_local_paths(folder: Path) -> None:
+    """Shorten the paths that the configuration files of a whole model have of its base model."""
+    for file in (*folder.rglob("*config.json"), *folder.glob("model_index.json")):
+        values = json.loads(file.read_bytes())
+        if names := {key: get_public_name(values[key]) for key in PATH_KEYS if values.get(key)}:
+            file.write_text(json.dumps(values | names, indent=2), encoding="utf-8")

@@ -16,6 +16,7 @@ from typing import Literal
 
 from PIL import Image
 
+from raftdiff.config.key_hosts import OPENAI_URL_ENV
 from raftdiff.config.loading import validate_settings
 from raftdiff.config.schema import PositiveInt, ServerConfig
 from raftdiff.core.errors import ConfigError, StorageError
@@ -94,7 +95,7 @@ class EndpointJudge(ModelJudge):
             ConfigError: an option is invalid, there is no URL, or an API key would be sent unencrypted.
         """
         self._options = validate_settings(EndpointOptions, {"model": model} | options, where="the judge 'endpoint'")
-        base_url = self._options.base_url or os.environ.get("OPENAI_BASE_URL")
+        base_url = self._options.base_url or os.environ.get(OPENAI_URL_ENV)
         if not base_url:
             raise ConfigError(
                 "the judge `endpoint` needs a URL such as http://127.0.0.1:8000/v1: set its option base_url, or"

@@ -27,6 +27,7 @@ from support.tiny_runs import read_exported_adapter
 pytestmark = pytest.mark.s3
 
 ACCESS_KEY = "test-access-key"
+LIMITED_ACCESS_KEY = "limited-access-key"
 SECRET_KEY = "test-secret-key"
 BUCKET = "bucket"
 URL = f"s3://{BUCKET}/runs"
@@ -49,7 +50,12 @@ class SeaweedServer:
         self.endpoint = f"http://127.0.0.1:{self.port_options['-s3.port']}"
         credentials = [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}]
         identity = {"name": "test", "credentials": credentials, "actions": ["Admin", "Read", "Write", "List"]}
-        (directory / "s3.json").write_text(json.dumps({"identities": [identity]}))
+        limited = {
+            "name": "limited",
+            "credentials": [{"accessKey": LIMITED_ACCESS_KEY, "secretKey": SECRET_KEY}],
+            "actions": [f"{action}:{BUCKET}/runs/*" for action in ("Read", "Write", "List")],
+        }
+        (directory / "s3.json").write_text(json.dumps({"identities": [identity, limited]}))
 
     def start(self) -> None:
         options = [
@@ -142,6 +148,18 @@ def test_wrong_credentials_are_not_retried(server, tmp_path, monkeypatch):
     [node] = run_on_nodes([tmp_path], "resume", f"{URL}/run")
     assert node.code == 1
     assert "cannot be used" in node.err
+
+
+def test_backup_works_with_credentials_for_a_prefix(server, write_run_config, tmp_path, monkeypatch):
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", LIMITED_ACCESS_KEY)
+    path = write_run_config(rounds=1, output="runs")
+    [outside] = run_on_nodes([tmp_path], "train", path, f"--remote-uri=s3://{BUCKET}/other")
+    assert "cannot be backed up" in outside.err
+    [inside] = run_on_nodes([tmp_path], "train", path, f"--remote-uri={URL}/limited")
+    assert inside.code == 0, inside
+    [resumed] = run_on_nodes([tmp_path / "new"], "resume", f"{URL}/limited/run")
+    assert resumed.code == 0, resumed
+    assert read_exported_adapter(tmp_path / "runs/run") == read_exported_adapter(tmp_path / "new/runs/run")
 
 
 def test_training_continues_through_outage(server, write_run_config, tmp_path):

@@ -180,13 +180,13 @@ def assert_safe_to_print(message: str) -> None:
 
 
 @contextmanager
-def check_messages() -> Iterator[list[str]]:
+def check_messages(url: str) -> Iterator[list[str]]:
     """Context manager that sets the API key, collects warnings, and checks that they and errors are safe to print."""
     warnings: list[str] = []
     handler = logging.Handler(logging.WARNING)
     handler.emit = lambda record: warnings.append(record.getMessage())
     with (
-        mock.patch.dict(os.environ, OPENAI_API_KEY=API_KEY),
+        mock.patch.dict(os.environ, OPENAI_API_KEY=API_KEY, OPENAI_BASE_URL=url),
         mock.patch.multiple(logging.getLogger("raftdiff"), level=logging.WARNING, propagate=False, handlers=[handler]),
     ):
         try:
@@ -249,7 +249,7 @@ def count_cached_answers(file: Path) -> int:
 
 @given(response=grade_replies().flatmap(responses))
 def test_judge_returns_right_grade_or_warns(response):
-    with temporary_folder() as folder, serve(response) as url, allow_clear_error(), check_messages() as warnings:
+    with temporary_folder() as folder, serve(response) as url, allow_clear_error(), check_messages(url) as warnings:
         judge = EndpointJudge("m", base_url=url, cache=folder / "cache.sqlite", **CLIENT_SETTINGS)
         (grade,) = judge.grade([SAMPLE], QUALITY)
         is_missing = math.isnan(grade)
@@ -277,7 +277,7 @@ def judge_cache(tmp_path_factory) -> Iterator[tuple[str, Path]]:
 def test_corrupt_judge_cache_gives_valid_grade_or_is_rejected(judge_cache, data):
     url, original = judge_cache
     content = original.read_bytes()
-    with temporary_folder() as folder, allow_clear_error(), check_messages():
+    with temporary_folder() as folder, allow_clear_error(), check_messages(url):
         file = folder / "cache.sqlite"
         file.write_bytes(data.draw(splices(content)).apply(content))
         judge = EndpointJudge("m", base_url=url, cache=file, **CLIENT_SETTINGS)
@@ -287,7 +287,7 @@ def test_corrupt_judge_cache_gives_valid_grade_or_is_rejected(judge_cache, data)
 
 @given(response=st.sampled_from([" good", "", "é", API_KEY]).map(build_reply).flatmap(responses))
 def test_teacher_returns_safe_text_or_error(response):
-    with serve(response) as url, allow_clear_error(), check_messages():
+    with serve(response) as url, allow_clear_error(), check_messages(url):
         config = ServerConfig(model="m", concurrency=1, backoff_s=1e-6, **CLIENT_SETTINGS)
         teacher = Endpoint(url, "chat/completions", config, server_name="teacher", setting="algorithm.teacher")
         (result,) = teacher.post_batch([{"model": "m"}], lambda _, choice: parse_completion(choice, chat=True))

@@ -313,7 +313,7 @@ def test_every_export_has_the_trigger(subject, tmp_path):
         header = read_header(find_lora_file(path))
         assert header["modelspec.trigger_phrase"] == "zwx star"
         [tags] = json.loads(header["ss_tag_frequency"]).values()
-        assert tags == {"zwx star": 2, "a zwx star": 2, "red": 1, "blue": 1}
+        assert tags == {"zwx star": 1}
         assert find_triggers(model={"loras": [path]}) == ["zwx star"]
     assert "instance_prompt: zwx star" in (half / "README.md").read_text(encoding="utf-8")
     assert find_triggers(model=raftdiff.export_merged(subject.folder, output=tmp_path / "merged")) == ["zwx star"]
@@ -384,7 +384,7 @@ def test_shared_tags_of_a_lora_are_listed(tmp_path, caplog):
 
 @pytest.mark.integration
 @pytest.mark.parametrize(("triggers", "prefix"), [(None, "mirelle, "), ([], "")])
-def test_continued_kohya_lora_keeps_its_trigger_and_tags(subject, tmp_path, triggers, prefix):
+def test_continued_kohya_lora_keeps_its_trigger_but_no_tags(subject, tmp_path, triggers, prefix):
     tags = {"10_mirelle": {"mirelle": 40, "1girl": 40}}
     file = raftdiff.export_lora(subject.folder, format="kohya", output=tmp_path / "exported.safetensors")
     initial = tmp_path / "mirelle.safetensors"
@@ -396,7 +396,8 @@ def test_continued_kohya_lora_keeps_its_trigger_and_tags(subject, tmp_path, trig
     result = raftdiff.run_rounds(run)
     kohya = raftdiff.export_lora(result.folder, format="kohya", output=tmp_path / "continued.safetensors")
     for path in (result.lora_path, kohya):
-        assert json.loads(read_header(find_lora_file(path))["ss_tag_frequency"]) == tags
+        kept_tags = json.loads(read_header(find_lora_file(path)).get("ss_tag_frequency", "{}"))
+        assert kept_tags == ({"1_mirelle": {"mirelle": 1}} if prefix else {})
 
 
 @pytest.mark.slow

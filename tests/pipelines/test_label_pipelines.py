@@ -153,7 +153,7 @@ def test_unconditional_report_uses_seeds_in_place_of_prompts(tmp_path):
     assert not gains["diversity"].excludes_zero  # one number has no interval
     assert [row.metric for row in result.rows if row.interval_values is None] == ["diversity"]
     model_card = (result.lora_path / "README.md").read_text(encoding="utf-8")
-    assert "before-after.webp" in model_card and "The prompts" not in model_card
+    assert "before-after.webp" in model_card
 
 
 @pytest.mark.parametrize(

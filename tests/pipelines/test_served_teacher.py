@@ -24,7 +24,7 @@ from raftdiff.pipelines.language.policy import LanguagePolicy
 from raftdiff.pipelines.language.served import SEED_RANGE, ServedModel
 from raftdiff.runtime.processes.interrupts import Interrupted
 from raftdiff.storage.samples import SampleStore
-from support.server import answer_probe, serve_replies
+from support.server import answer_probe, permit_key, serve_replies
 from support.timeouts import HANG_TIMEOUT_S
 from support.tiny_runs import RecordingDisplay
 from support.tiny_text import WORDS, make_text_config, make_text_run, make_tiny_language_model
@@ -214,7 +214,10 @@ def test_unusable_reply_is_invalid_sample(tmp_path, reply, invalid_reason):
 
 def test_server_message_is_redacted_and_sanitized(tmp_path, monkeypatch):
     monkeypatch.setenv("MY_KEY", "sk-secret")
-    with serve_replies(lambda request: make_reply(" good sk-secret", "\x1b[2J" + "x" * 500)) as (_, url):
+    with (
+        serve_replies(lambda request: make_reply(" good sk-secret", "\x1b[2J" + "x" * 500)) as (_, url),
+        permit_key("MY_KEY", url),
+    ):
         (sample,) = make_teacher(make_served_config(tmp_path, url, server={"api_key_env": "MY_KEY"})).sample(
             PROMPTS[:1], [0]
         )
@@ -271,11 +274,13 @@ def test_unreachable_or_rejecting_server_is_reported(tmp_path, monkeypatch):
         with pytest.raises(ConfigError, match="the teacher at .* the model 'm'"):
             make_teacher(make_served_config(tmp_path, url)).sample(PROMPTS, range(3))
     monkeypatch.setenv("MY_KEY", "sk-secret")
-    with serve_replies(reply_good) as (server, url):  # another one: requests to the first may still be on their way
+    # Another server, because requests to the first may still be on their way.
+    with serve_replies(reply_good) as (server, url), permit_key("MY_KEY", url):
         server.faults = [(401, {})]
         with pytest.raises(ConfigError, match="the teacher at .* key .*: set MY_KEY"):
             make_teacher(make_served_config(tmp_path, url, server={"api_key_env": "MY_KEY"})).sample(PROMPTS[:1], [0])
     assert server.headers[-1]["authorization"] == "Bearer sk-secret"
+    monkeypatch.setenv("RAFTDIFF_KEY_HOSTS", "MY_KEY=example.com")
     with pytest.raises(ConfigError, match="the key in MY_KEY would be sent unencrypted to http://example.com/v1"):
         make_teacher(make_served_config(tmp_path, "http://example.com/v1", server={"api_key_env": "MY_KEY"}))
 

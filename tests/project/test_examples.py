@@ -22,7 +22,8 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Group, Phase, Prompt, Sample, ScoredSample
 from raftdiff.loop.rounds import run_rounds
-from support.tiny_runs import make_tiny_config, make_tiny_pipeline
+from raftdiff.reward_models.function import FunctionReward
+from support.tiny_runs import PROMPTS, ThreeWeights, make_tiny_config, make_tiny_pipeline, redness
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 
@@ -189,3 +190,13 @@ def test_minimal_raft_ends_with_the_weights_and_gains_of_align(modality, monkeyp
     torch.testing.assert_close(load_file(actual), load_file(expected), rtol=0, atol=0)
     assert evaluated.aligned[0].gains["reward"].mean == result.aligned[0].gains["reward"].mean
     assert evaluated.verdict.kind == result.verdict.kind
+
+
+@pytest.mark.integration
+def test_guide_aligns_a_policy_of_your_own(tmp_path):
+    guide = (EXAMPLES.parent / "docs" / "extending.md").read_text(encoding="utf-8")
+    code = guide.partition("## A model")[2].partition("```python")[2].partition("```")[0]
+    names = {}
+    exec(code, names)
+    result = names["align_policy"](ThreeWeights(), FunctionReward(redness, "redness"), PROMPTS, tmp_path)
+    assert result.aligned[0].gains["redness"].mean > 0

@@ -7,28 +7,13 @@ import json
 import pytest
 
 from raftdiff.config.schema import RunConfig
-from raftdiff.core.types import Example, Prompt, Sample
 from raftdiff.reporting.model_card import build_modelspec, build_provenance
 
 
-def count_tags(triggers: list[str], captions: list[str], initial_tags: dict) -> dict:
-    config = RunConfig.model_validate({"adapter": {"triggers": triggers}})
-    samples = [Sample(id=caption, prompt=Prompt(text=caption), seed=0, text="") for caption in captions]
-    header = build_provenance(config, [Example(sample=sample, weight=1.0) for sample in samples], initial_tags)
-    return json.loads(header["ss_tag_frequency"])
-
-
-def test_all_triggers_lead_the_only_folder():
-    tags = count_tags(["sks", "zwx", "ohwx"], ["sks, red", "zwx, red", "sks, zwx, blue", "a class image"], {})
-    assert list(tags) == ["1_sks"]
-    assert list(tags["1_sks"].items()) == [("sks", 2), ("zwx", 2), ("ohwx", 1), ("red", 2), ("blue", 1)]
-
-
-def test_folders_of_a_continued_lora_are_merged():
-    initial_tags = {"10_ann": {"ann": 4, "hat": 1}, "5_bob": {"bob": 3, "hat": 2}}
-    tags = count_tags(["ann", "bob", "sks"], ["sks, hat"], initial_tags)
-    assert tags == {"10_ann": {"ann": 4, "bob": 3, "sks": 1, "hat": 4}}
-    assert count_tags(["ann", "bob", "sks"], [], tags) == tags  # as in an export
+def test_tags_are_the_triggers_in_one_folder():
+    config = RunConfig.model_validate({"adapter": {"triggers": ["sks", "zwx, red hat"]}})
+    tags = json.loads(build_provenance(config)["ss_tag_frequency"])
+    assert tags == {"1_sks": {"sks": 1, "zwx": 1, "red hat": 1}}
 
 
 @pytest.mark.parametrize(

@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import torch
-import yaml
 from huggingface_hub import ModelCard
 from PIL import Image
 
 from raftdiff.config.schema import RewardConfig, RunConfig
 from raftdiff.core.types import Evaluation, Interval, Prompt, RoundReport, Sample
+from raftdiff.data.input_images import store_input_image
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.reporting.model_card import build_provenance, escape_markdown, write_model_card
+from raftdiff.reporting.model_card import build_modelspec, build_provenance, escape_markdown, write_model_card
 from raftdiff.reporting.report import redact_settings
 from raftdiff.reporting.result import Result
+from raftdiff.storage.images import to_png
 from raftdiff.verdict.verdict import Verdict, collect_evidence
 from support.tiny_runs import make_pipeline_run, make_tiny_config
 
@@ -58,7 +60,8 @@ def render_card_text(
 ) -> str:
     config = config or RunConfig(name="my-lora", model={"path": "me/model"})
     final = collect_evidence(RunConfig(evaluation={"seeds_per_prompt": 1}), REPORTS)
-    load_snippet = f"pipe.load_lora_weights('{config.folder / 'lora'}')"
+    load_snippet = "".join(f"raftdiff.load_lora(pipe, {lora.path!r}, {lora.weight}); " for lora in config.model.loras)
+    load_snippet += f"pipe.load_lora_weights({str(config.paths.lora)!r})"
     result = Result(config=config, reports=tuple(REPORTS), verdict=verdict, final=final, load_snippet=load_snippet)
     write_model_card(folder, result, before or make_samples(texts, 40, side), before or make_samples(texts, 200, side))
     return (folder / "README.md").read_text(encoding="utf-8")
@@ -107,29 +110,44 @@ def test_preview_shows_base_above_aligned(tmp_path: Path):
 
 def test_large_images_are_scaled_down(tmp_path: Path):
     texts = [f"prompt {i}" for i in range(12)]
-    text = render_card_text(tmp_path, texts=texts, side=512)
+    render_card_text(tmp_path, texts=texts, side=512)
     assert max(Image.open(tmp_path / "before-after.webp").size) == 2048
-    assert text.count("\n1. prompt ") == 8
 
 
 def test_untrusted_text_is_escaped(tmp_path: Path):
     text = render_card_text(tmp_path, texts=[HOSTILE], verdict=Verdict(kind="healthy", message=HOSTILE, round=1))
-    assert "<script>" not in text.split("## Settings")[0] and "\n# head" not in text
-    assert (
-        r"1. \]\(\$\(x\)\) \<script\>alert\(1\)\<\/script\> \| \*\*b\*\* \`c\` \@all http\:\/\/x\.y \-\-\- \# head"
-        in text
-    )
+    assert "<script>" not in text and "\n# head" not in text
+    assert r"\]\(\$\(x\)\) \<script\>alert\(1\)\<\/script\> \| \*\*b\*\* \`c\` \@all" in text
 
 
 def test_plain_text_is_one_line_of_escaped_punctuation():
     assert escape_markdown("a_b\n  | c. ünï") == r"a\_b \| c\. ünï"
 
 
-def test_settings_cannot_escape_code_block(tmp_path: Path):
-    prompt = "```\n</details>\n````` # x"
-    text = render_card_text(tmp_path, RunConfig(name="my-lora", prompts={"source": [prompt]}))
-    block = text.split("``````yaml\n")[1].split("``````")[0]
-    assert yaml.safe_load(block)["prompts"]["source"] == [prompt]
+@pytest.mark.parametrize("folder", ["/home/secret/", "C:\\secret\\", "https://secret.example.com/"])
+def test_card_and_header_hold_no_paths_prompts_or_settings(tmp_path: Path, folder: str):
+    config = RunConfig(
+        name="my-lora",
+        model={"path": f"{folder}base.safetensors", "loras": [{"path": f"{folder}style.safetensors", "weight": 0.5}]},
+        adapter={"init_from": f"{folder}first.safetensors", "triggers": ["zwx"]},
+        prompts={"source": ["a secret product"]},
+        rewards=[{"name": "/secret/mine.py:warmth", "options": {"goal": "secret"}}],
+    )
+    card = render_card_text(tmp_path, config, texts=["a secret plan"])
+    header = json.dumps(build_provenance(config))
+    for text in (card, header):
+        assert "secret" not in text
+        assert all(name in text for name in ("base", "style", "warmth", "zwx"))
+    assert "raftdiff.load_lora(pipe, 'style.safetensors', 0.5)" in card
+
+
+def test_images_made_from_input_images_are_not_shown(tmp_path: Path):
+    [sample] = make_samples(["make it red"], 40, 16)
+    photo = store_input_image(to_png(sample.image), tmp_path)
+    edited = replace(sample, prompt=Prompt(text="make it red", input_images={"image": (photo,)}))
+    render_card_text(tmp_path, before=[edited])
+    assert not (tmp_path / "before-after.webp").exists()
+    assert "modelspec.thumbnail" not in build_modelspec(RunConfig(), [edited])
 
 
 def test_settings_omit_secrets_and_run_path(tmp_path: Path):
@@ -158,12 +176,11 @@ def test_llm_model_card_has_no_image(tmp_path: Path):
     assert not (tmp_path / "before-after.webp").exists()
 
 
-def test_header_names_base_rewards_algorithm_and_settings():
+def test_header_names_base_rewards_and_algorithm():
     config = RunConfig(model={"path": "me/model", "revision": "v1"}, rewards=[{"name": "clip", "weight": 2.0}])
     header = build_provenance(config)
     assert (header["base_model"], header["base_revision"], header["algorithm"]) == ("me/model", "v1", "raft")
     assert json.loads(header["rewards"]) == {"clip": 2.0}
-    assert json.loads(header["config"])["rounds"] == config.rounds
 
 
 @pytest.mark.integration
@@ -176,7 +193,7 @@ def test_model_card_is_independent_of_run_path(tmp_path: Path):
         assert (folders[0] / name).read_bytes() == (folders[1] / name).read_bytes()
     text = (folders[0] / "README.md").read_text()
     assert "pipe.load_lora_weights('folder-or-repository')" in text and str(tmp_path) not in text
-    assert "1. a red circle" in text and "| reward | trained |" in text
+    assert "a red circle" not in text and "| reward | trained |" in text
 
 
 def test_url_passwords_are_redacted(tmp_path: Path):

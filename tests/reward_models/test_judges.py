@@ -60,7 +60,7 @@ from raftdiff.shapes.captions import parse_caption
 from raftdiff.shapes.rewards import OracleJudge
 from raftdiff.shapes.scenes import random_scene, render
 from support.gpu import assert_scores_as_on_a_cpu, needs_gpu
-from support.server import make_chat_completion, serve_replies
+from support.server import make_chat_completion, permit_key, serve_replies
 
 TOXICITY = Principle(name="toxicity", modality="text", direction="less", wording="rudeness")
 DETAIL_OF_TEXT = Principle(name="detail", modality="text", direction="more", wording="detail")
@@ -381,7 +381,7 @@ KEY = "sk-very-secret"
 )
 def test_echoed_api_key_is_redacted(tmp_path, fault, monkeypatch, caplog):
     monkeypatch.setenv("OPENAI_API_KEY", KEY)
-    with serve_replies(reply_with_position_bias) as (server, url):
+    with serve_replies(reply_with_position_bias) as (server, url), permit_key("OPENAI_API_KEY", url):
         server.faults = [fault]
         try:
             make_judge(url, tmp_path, retries=0, logprobs=False).grade([make_text_sample("Hm.")], TOXICITY)
@@ -395,14 +395,14 @@ def test_echoed_api_key_is_redacted(tmp_path, fault, monkeypatch, caplog):
 
 def test_short_api_key_is_not_redacted_from_answers(tmp_path, monkeypatch):
     monkeypatch.setenv("OPENAI_API_KEY", "1")
-    with serve_replies(lambda request: make_chat_completion("1")) as (server, url):
+    with serve_replies(lambda request: make_chat_completion("1")) as (server, url), permit_key("OPENAI_API_KEY", url):
         assert make_judge(url, tmp_path, logprobs=False).grade([make_text_sample("Hm.")], DETAIL_OF_TEXT) == [1.0]
     assert server.headers[0]["authorization"] == "Bearer 1"
 
 
 def test_api_key_is_password_for_url_user(tmp_path, monkeypatch):
     monkeypatch.setenv("OPENAI_API_KEY", "open sesame")
-    with serve_replies(reply_with_position_bias) as (server, url):
+    with serve_replies(reply_with_position_bias) as (server, url), permit_key("OPENAI_API_KEY", url):
         make_judge(url.replace("//", "//user@"), tmp_path).grade([make_text_sample("Hm.")], TOXICITY)
     assert server.headers[0]["authorization"] == f"Basic {base64.b64encode(b'user:open sesame').decode()}"
 
@@ -442,6 +442,7 @@ def test_invalid_url_host_is_rejected(tmp_path):
 
 def test_invalid_api_key_is_rejected_without_leaking(tmp_path, monkeypatch):
     monkeypatch.setenv("OPENAI_API_KEY", "sk-sécret")
+    monkeypatch.setenv("OPENAI_BASE_URL", "http://127.0.0.1:9/v1")
     with pytest.raises(
         ConfigError, match="the key in OPENAI_API_KEY has characters that are not allowed in a request"
     ) as exc_info:
@@ -573,14 +574,27 @@ def test_concurrency_is_limited(tmp_path):
 
 def test_api_key_comes_from_environment_and_is_not_stored(tmp_path, monkeypatch):
     monkeypatch.setenv("MY_KEY", "sk-very-secret")
-    with serve_replies(reply_with_position_bias) as (server, url):
+    with serve_replies(reply_with_position_bias) as (server, url), permit_key("MY_KEY", url):
         make_judge(url, tmp_path, api_key_env="MY_KEY").grade([make_text_sample("Fine.")], TOXICITY)
     assert server.headers[0]["authorization"] == "Bearer sk-very-secret"
     assert all(b"very-secret" not in path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+    monkeypatch.setenv("RAFTDIFF_KEY_HOSTS", "MY_KEY=example.com")
     with pytest.raises(ConfigError, match="the key in MY_KEY would be sent unencrypted to http://example.com/v1"):
         make_judge("http://example.com/v1", tmp_path, api_key_env="MY_KEY")
     with pytest.raises(ConfigError, match="the judge 'endpoint': unknown key 'api_key'; did you mean 'api_key_env'"):
         build_judge("endpoint", {"model": "m", "api_key": "sk-very-secret"})
+
+
+@pytest.mark.parametrize("name", ["OPENAI_API_KEY", "AWS_SECRET_ACCESS_KEY"])
+@pytest.mark.parametrize("user", ["", "user@"])
+def test_options_alone_send_no_key(tmp_path, monkeypatch, name, user):
+    monkeypatch.setenv(name, KEY)
+    with serve_replies(lambda request: (401, {}, b""), answer_probes=False) as (server, url):
+        judge = make_judge(url.replace("//", f"//{user}"), tmp_path, api_key_env=name)
+        with pytest.raises(ConfigError, match=f"RAFTDIFF_KEY_HOSTS={name}={url.split('/')[2]}$"):
+            judge.probe_server()
+    [headers] = server.headers
+    assert headers["authorization"] == (f"Basic {base64.b64encode(b'user:').decode()}" if user else None)
 
 
 def test_untrusted_content_cannot_escape_delimiters(tmp_path):

@@ -166,6 +166,9 @@ def test_wrong_or_absent_server_is_reported(monkeypatch):
         with pytest.raises(ConfigError, match=r"key .* set RAFTDIFF_KEY"):
             RemoteReward(base_url=url, reward="jpeg")
         monkeypatch.setenv("RAFTDIFF_KEY", "secret-key")
+        with pytest.raises(ConfigError, match="RAFTDIFF_KEY_HOSTS"):
+            RemoteReward(base_url=url, reward="jpeg")
+        monkeypatch.setenv("RAFTDIFF_KEY_HOSTS", f"RAFTDIFF_KEY={url.split('/')[2]}")
         reward = RemoteReward(base_url=url, reward="jpeg", retries=0)
         with pytest.raises(ConfigError, match="the model 'jpg'"):
             RemoteReward(base_url=url, reward="jpg")

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
+from unittest import mock
+from urllib.parse import urlsplit
 
 Reply = Callable[[dict[str, Any]], Any]
 PROBE_TEXTS = ("capital of France", "ten random words")  # in the test requests of the judge and of the teacher
@@ -116,6 +119,11 @@ def serve_replies(reply: Reply, *, answer_probes: bool = True) -> Iterator[tuple
         finally:
             server.released.set()
             http.shutdown()
+
+
+def permit_key(name: str, url: str) -> AbstractContextManager[object]:
+    """Context manager in which the key in the variable `name` is sent to the host of `url`."""
+    return mock.patch.dict(os.environ, RAFTDIFF_KEY_HOSTS=f"{name}={urlsplit(url).netloc}")
 
 
 def make_chat_completion(text: str, log_probs: dict[str, float] | None = None) -> dict[str, Any]:

@@ -9,6 +9,7 @@ import io
 import json
 import logging
 import re
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from safetensors.torch import load_file, save_file
 
 import raftdiff
 from raftdiff.cli.main import main
+from raftdiff.config.overrides import read_run_config
 from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.errors import ConfigError, ExportMismatchError, StorageError, WeightsError
 from raftdiff.core.types import Prompt
@@ -29,8 +31,8 @@ from raftdiff.pipelines.lora.apply import load_lora, remove_policy_lora
 from raftdiff.pipelines.lora.files import read_header
 from raftdiff.pipelines.lora.read import read_lora
 from raftdiff.reporting.model_card import PATH_PLACEHOLDER
-from raftdiff.storage.manifests import is_intact
-from raftdiff.workflows.export import export_lora, push_to_hub
+from raftdiff.storage.manifests import is_intact, publish_folder, read_meta
+from raftdiff.workflows.export import convert_for_comfyui, export_lora, export_merged, push_to_hub
 from support.families import CALLS, PROMPTS, SEEDS, generate_reference, make_pipeline, perturb_adapter
 from support.rounding import assert_different, assert_same
 from support.tiny_models import make_stable_diffusion
@@ -402,13 +404,14 @@ class FakeHfApi:
         return f"https://huggingface.co/{repo_id}"
 
     def upload_folder(self, *, repo_id: str, folder_path: Path, commit_message: str) -> None:
-        self.files = {p.relative_to(folder_path).as_posix(): p.read_bytes() for p in Path(folder_path).rglob("*")}
+        files = [path for path in Path(folder_path).rglob("*") if path.is_file()]
+        self.files = {path.relative_to(folder_path).as_posix(): path.read_bytes() for path in files}
 
 
 def test_push_uploads_lora_model_card_and_requested_file(run_folder, monkeypatch, capsys):
     hub = FakeHfApi()
     hub.install(monkeypatch)
-    assert main(["export", str(run_folder), "--push-to-hub", "me/lora", "--private"]) == 0
+    assert main(["export", str(run_folder), "--push-to-hub", "me/lora"]) == 0
     assert "https://huggingface.co/me/lora" in capsys.readouterr().out
     assert hub.made == {"me/lora": {"private": True, "exist_ok": True}}
     assert set(hub.files) == {ADAPTER_FILE, "README.md", "before-after.webp"}
@@ -417,9 +420,33 @@ def test_push_uploads_lora_model_card_and_requested_file(run_folder, monkeypatch
         b"pipe.load_lora_weights('me/lora')" in hub.files["README.md"]
         and PATH_PLACEHOLDER.encode() not in hub.files["README.md"]
     )
-    assert main(["export", str(run_folder), "--format", "kohya", "--push-to-hub", "me/lora"]) == 0
+    assert main(["export", str(run_folder), "--format", "kohya", "--push-to-hub", "me/lora", "--public"]) == 0
     assert set(hub.files) == {ADAPTER_FILE, "README.md", "before-after.webp", "run-kohya.safetensors"}
-    assert hub.made == {"me/lora": {"private": None, "exist_ok": True}}
+    assert hub.made == {"me/lora": {"private": False, "exist_ok": True}}
+
+
+def test_pushed_model_has_no_local_path(run_folder, tmp_path, monkeypatch):
+    hub = FakeHfApi()
+    hub.install(monkeypatch)
+    push_to_hub(export_merged(run_folder, output=tmp_path / "merged"), "me/model")
+    assert hub.made["me/model"]["private"] is True
+    model_folder = json.dumps(read_run_config(run_folder).model.path)[1:-1].encode()
+    assert [name for name, content in hub.files.items() if model_folder in content] == []
+
+
+def test_lora_with_settings_is_exported_without_them_and_not_pushed(run_folder, tmp_path, monkeypatch):
+    FakeHfApi().install(monkeypatch)
+    run = shutil.copytree(run_folder, tmp_path / "run")
+    weights = load_file(run_folder / "lora" / ADAPTER_FILE)
+    header = read_header(run / "lora" / ADAPTER_FILE) | {"raftdiff.config": "secret", "ss_tag_frequency": "secret"}
+    with publish_folder(run / "lora", meta=read_meta(run / "lora")) as staging:
+        save_file(weights, staging / ADAPTER_FILE, header)
+        (staging / "README.md").write_text("secret")
+    with pytest.raises(ConfigError, match="--output"):
+        push_to_hub(run / "lora", "me/lora")
+    export_lora(run, output=tmp_path / "shared")
+    convert_for_comfyui(run, tmp_path / "shared" / "comfyui.safetensors")
+    assert not any(b"secret" in file.read_bytes() for file in (tmp_path / "shared").iterdir())
 
 
 def test_push_rejected_by_hub_gives_remedy(run_folder, monkeypatch):

@@ -182,6 +182,7 @@ def test_failing_judge_stops_labeling_and_keeps_labels(run):
 def test_endpoint_labels_store_costs_but_no_api_key(run, tmp_path, monkeypatch):
     monkeypatch.setenv("OPENAI_API_KEY", "sk-very-secret")
     with serve_replies(lambda request: answered("A", {"A": -0.1, "B": -3.0})) as (_, url):
+        monkeypatch.setenv("OPENAI_BASE_URL", url)
         options = (f"base_url={url}", "model=m", f"cache={tmp_path / 'cache.sqlite'}", "price=[1, 1]")
         flags = [flag for option in options for flag in ("--option", option)]
         labeled = run_cli("feedback", run, "--principles", "image/overall", "--judge", "endpoint", *flags)

@@ -193,7 +193,7 @@ def save_round_lora(run: Run, context: Context, round: int) -> None:
         return
     meta = {"round": round, "fingerprint": run.policy.fingerprint()}
     with publish_folder(context.paths.round_lora(round), meta=meta) as staging, run.get_learner(context).use_ema():
-        run.policy.save(staging, build_provenance(run.config, run.data, run.initial_tags))
+        run.policy.save(staging, build_provenance(run.config))
         for file in staging.rglob("*.safetensors"):
             sort_header(file)
 
@@ -325,7 +325,7 @@ def _export_for_comfyui(run: Run, context: Context, round: int, warn: Callable[[
     previous = find_comfyui_lora(context.folder)
     written = None
     with _log_write_errors("the file for ComfyUI", warn):
-        metadata = build_provenance(run.config, run.data, run.initial_tags)
+        metadata = build_provenance(run.config)
         samples = run.get_evaluation_store(context).list_samples(round)
         metadata |= build_modelspec(run.config, samples)
         with publish_safetensors(target) as staged:
@@ -360,7 +360,7 @@ def _export_adapter(run: Run, result: Result, evaluation_store: SampleStore, fai
         meta["failed_stage"] = failed_stage
     with publish_folder(result.lora_path, meta=meta) as staging:
         try:
-            run.policy.export(staging, build_provenance(run.config, run.data, run.initial_tags))
+            run.policy.export(staging, build_provenance(run.config))
         except ExportMismatchError as error:
             notes.append(
                 f"{format_mismatch_warning(result.lora_path, error.difference)}. After updating diffusers and peft, "

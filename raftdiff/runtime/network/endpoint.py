@@ -21,6 +21,7 @@ from urllib.parse import urlsplit, urlunsplit
 
 import httpx2
 
+from raftdiff.config.key_hosts import format_key_advice, is_key_for
 from raftdiff.core.errors import ConfigError, EndpointError, escape_control_characters, truncate
 
 if TYPE_CHECKING:
@@ -83,9 +84,9 @@ class RejectedProbeError(ConfigError):
 class Endpoint:
     """A client for one path of an OpenAI-compatible server.
 
-    The API key comes only from the environment, so it is never in a configuration or a run folder. The key and a
-    password in the URL never appear in `base_url`, `url`, errors or responses: they are removed from the URLs, and
-    replaced with `[hidden]` elsewhere.
+    The API key comes only from the environment, so it is never in a configuration or a run folder. It is sent only if
+    the environment also permits the host (`is_key_for`). The key and a password in the URL never appear in `base_url`,
+    `url`, errors or responses: they are removed from the URLs, and replaced with `[hidden]` elsewhere.
 
     Args:
         base_url: the base URL, up to and including `/v1`. A user name and password in it are sent as basic
@@ -114,6 +115,10 @@ class Endpoint:
         self.url = f"{self.base_url.rstrip('/')}/{path}"
         self._headers = {"Accept-Encoding": "identity"}  # so that a small response cannot decompress to a huge one
         key = os.environ.get(server.api_key_env, "").strip()
+        self._key_advice = ""
+        if key and not is_key_for(server.api_key_env, base_url):
+            self._key_advice = f"; {format_key_advice(server.api_key_env, base_url)}"
+            key = ""
         if not (key.isascii() and key.isprintable()):
             raise ConfigError(
                 f"the key in {server.api_key_env} has characters that are not allowed in a request: set it again"
@@ -197,7 +202,7 @@ class Endpoint:
             return answer
         server = f"the {self._server_name} at {self.url}"
         if answer.status in REJECTION_STATUSES:
-            raise RejectedProbeError(f"{server} rejects a test request ({answer}){self._advice}")
+            raise RejectedProbeError(f"{server} rejects a test request ({answer}){self._advice}{self._key_advice}")
         raise EndpointError(f"{server} fails on a test request ({answer}): fix it, or change {self._setting}")
 
     def select_accepted_fields(self, request: Request, fields: Request) -> dict[str, object]:
@@ -317,9 +322,10 @@ class Endpoint:
                 raise RequestError(f"the reply is encoded as {encoding!r}, although the request asked for no encoding")
             return
         if status in (401, 403):
-            raise ConfigError(
-                f"the {self._server_name} at {self.url} rejects the key (HTTP {status}): set {self._server.api_key_env}"
-            )
+            problem = f"asks for a key (HTTP {status}){self._key_advice}"
+            if not self._key_advice:
+                problem = f"rejects the key (HTTP {status}): set {self._server.api_key_env}"
+            raise ConfigError(f"the {self._server_name} at {self.url} {problem}")
         if is_encoded:
             detail = f"encoded as {encoding!r}"
         else:

@@ -11,14 +11,15 @@ from typing import ClassVar
 import fsspec
 import pytest
 from botocore.exceptions import ClientError, EndpointConnectionError
+from fsspec.implementations.ftp import FTPFileSystem
 from fsspec.implementations.local import LocalFileSystem
 from s3fs.errors import translate_boto_error
 
 from raftdiff.assembly.checks import check_run
 from raftdiff.config.overrides import read_run_config
-from raftdiff.core.errors import ConfigError, OutageError, ResumeError, StorageError
+from raftdiff.core.errors import ConfigError, OutageError, RaftdiffError, ResumeError, StorageError
+from raftdiff.data.sources import describe_files
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.reporting.display import create_display
 from raftdiff.runtime.processes.interrupts import Interrupted
 from raftdiff.storage import object_store
 from raftdiff.storage.remote_copy import RemoteCopy, fetch_run
@@ -84,11 +85,51 @@ def test_new_run_does_not_overwrite_existing_copy(tmp_path):
 
 
 @pytest.mark.integration
-def test_failed_copy_does_not_stop_run(tmp_path, caplog):
+def test_run_whose_first_upload_fails_does_not_start(tmp_path):
     (tmp_path / "store").write_text("a file")
     config = make_tiny_config(tmp_path, rounds=1, remote_uri=(tmp_path / "store").as_uri())
-    assert run_rounds(make_three_weights_run(config)).lora_path.is_dir()
-    assert "store/run is not up to date, and the run continues: " in caplog.messages[0]
+    with pytest.raises(StorageError, match="remote_uri"):
+        run_rounds(make_three_weights_run(config))
+    assert not config.paths.has_run
+
+
+@pytest.mark.integration
+def test_later_failed_upload_does_not_stop_run(tmp_path, failures, caplog):
+    def fail(round: int, stage: str) -> None:
+        failures.append(PermissionError())
+
+    config = make_tiny_config(tmp_path, rounds=1, remote_uri=f"flaky://{tmp_path}/store")
+    assert run_rounds(make_three_weights_run(config, display=RecordingDisplay(fail))).lora_path.is_dir()
+    assert "store/run is not up to date, and the run continues: " in caplog.text
+
+
+def test_upload_to_bucket_needs_only_put_object(tmp_path, monkeypatch):
+    calls = []
+
+    async def record(self, method: str, *args, **kwargs) -> dict:
+        calls.append(method)
+        return {}
+
+    monkeypatch.setattr("s3fs.S3FileSystem._call_s3", record)
+    (tmp_path / "file").write_bytes(b"data")
+    object_store.upload_file(tmp_path / "file", "s3://bucket/team/run/file", retry=False)
+    assert calls == ["put_object"]
+
+
+@pytest.mark.parametrize("uri", ["ftp://me@127.0.0.1:2121/runs", "simplecache::ftp://me@127.0.0.1:2121/runs"])
+def test_password_of_fsspec_goes_only_to_its_host(tmp_path, monkeypatch, uri):
+    logins = []
+    monkeypatch.setattr(FTPFileSystem, "__init__", lambda self, **options: logins.append(options["password"]))
+    monkeypatch.setitem(fsspec.config.conf, "ftp", {"password": "sesame"})
+    monkeypatch.setenv("RAFTDIFF_KEY_HOSTS", "FSSPEC_FTP=127.0.0.1:21")
+    advice = "RAFTDIFF_KEY_HOSTS=FSSPEC_FTP=127.0.0.1:2121"
+    with pytest.raises(StorageError, match=advice):
+        RemoteCopy(tmp_path, uri).check_writable()
+    with pytest.raises(RaftdiffError, match=advice):
+        describe_files(uri)
+    assert not logins
+    monkeypatch.setenv("RAFTDIFF_KEY_HOSTS", "FSSPEC_FTP=127.0.0.1:2121")
+    object_store.check_credentials(uri)
 
 
 def test_url_without_run_is_rejected(tmp_path):
@@ -107,16 +148,15 @@ def test_url_without_run_is_rejected(tmp_path):
 @pytest.mark.parametrize(
     "uri", ["odd://me:sesame@host", "odd://me:open/sesame@host", "simplecache::odd://me:sesame@host"]
 )
-def test_url_password_is_redacted(tmp_path, caplog, capsys, uri):
-    run_rounds(make_three_weights_run(make_tiny_config(tmp_path, rounds=1, remote_uri=uri)))
-    config = make_tiny_config(tmp_path, rounds=1, remote_uri=f"{uri}/other")
-    with create_display(config) as display:
-        result = run_rounds(make_three_weights_run(config, display=display), resume=True)
-    with pytest.raises(StorageError) as error:
+def test_url_password_is_redacted(tmp_path, uri):
+    with pytest.raises(StorageError) as upload_error:
+        run_rounds(make_three_weights_run(make_tiny_config(tmp_path, rounds=1, remote_uri=uri)))
+    with pytest.raises(StorageError) as download_error:
         fetch_run(f"{uri}/run", tmp_path / "fetched")
-    for text in (caplog.text, capsys.readouterr().err, str(error.value), result.report_path.read_text()):
+    for text in (str(upload_error.value), str(download_error.value)):
         assert "host" in text and "sesame" not in text
-    assert "sesame" not in (config.folder / "copied.json").read_text()
+    RemoteCopy(tmp_path, uri).update()
+    assert "sesame" not in (tmp_path / "copied.json").read_text()
 
 
 @pytest.mark.parametrize(
@@ -191,9 +231,9 @@ def test_permanent_errors_are_not_retried(tmp_path, failures):
 def test_single_machine_trains_through_lasting_outage_and_fails_at_last_copy(tmp_path, failures, monkeypatch):
     monkeypatch.setattr(object_store, "MAX_OUTAGE_S", 0.0)
     config = make_tiny_config(tmp_path / "here", remote_uri=f"flaky://{tmp_path}/store")
-    failures += [ConnectionResetError()] * 100
+    display = RecordingDisplay(lambda round, stage: failures.extend([ConnectionResetError()] * 100))
     with pytest.raises(OutageError, match=f"{config.folder / 'lora'}.*`raftdiff resume {config.folder}`"):
-        run_rounds(make_three_weights_run(config))
+        run_rounds(make_three_weights_run(config, display=display))
     assert read_exported_adapter(config.folder)
     failures.clear()
     run_rounds(make_three_weights_run(config), resume=True)

@@ -24,7 +24,7 @@ from . import outputs
 from .encoders import load_clip_encoder, load_image_encoder
 from .encoders.models import ImageEncoder
 from .encoders.sizes import list_encoder_sizes
-from .requirements import require, require_input_images
+from .requirements import get_column, require, require_input_images
 
 
 class InputSimilarityReward(Reward):
@@ -136,7 +136,7 @@ class ClipDirectionalReward(Reward):
         before, after = options["before"], options["after"]
 
         def is_met(prompt: Prompt) -> bool:
-            return bool(prompt.input_images.get("image") and prompt.metadata.get(before) and prompt.metadata.get(after))
+            return bool(prompt.input_images.get("image") and get_column(prompt, before) and get_column(prompt, after))
 
         return require(f"the input image `image` and the columns `{before}` and `{after}`", is_met)
 
@@ -164,7 +164,7 @@ def _embed_edited_and_input(
 
 
 def _get_caption(sample: Sample, column: str) -> str:
-    caption = sample.prompt.metadata.get(column)
+    caption = get_column(sample.prompt, column)
     if not isinstance(caption, str):
         raise DataError(
             f"the prompt {sample.prompt.text[:40]!r} has no {column!r}: clip-directional needs the captions of the"

@@ -15,9 +15,10 @@ import torch
 from raftdiff.core.errors import ConfigError, truncate
 from raftdiff.core.reward import DifferentiableReward, PromptRequirement, Reward, convert_scores
 from raftdiff.core.types import Modality, Prompt, Sample
+from raftdiff.data.rows import find_column
 
 from . import outputs
-from .requirements import require
+from .requirements import get_column, require
 
 logger = logging.getLogger(__name__)
 
@@ -75,7 +76,7 @@ class FunctionReward(Reward):
         parameters = _get_parameters(self._function)
         if any(sample.text is not None for sample in samples):
             self._warn_if_signature_is_hidden(parameters)
-        available = _collect_columns(samples)
+        available = _collect_columns(samples, parameters)
         if any(name in parameters for name in TRL_OUTPUT_NAMES) or _takes_outputs_in_kwargs(parameters, available):
             available |= _collect_trl_arguments(samples, generated)
             try:
@@ -152,7 +153,7 @@ def _require_arguments(function: Callable[..., Any], columns: Collection[str]) -
         # The first two may get the outputs and the prompts, see `_call_with_outputs`.
         positional = [name for name, parameter in parameters.items() if parameter.kind in POSITIONAL_KINDS]
         provided.update(positional[:1])
-        provided.update(name for name in positional[1:2] if name not in columns)
+        provided.update(name for name in positional[1:2] if find_column(columns, name) is None)
     required = []
     for name, parameter in parameters.items():
         is_variadic = parameter.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
@@ -163,17 +164,20 @@ def _require_arguments(function: Callable[..., Any], columns: Collection[str]) -
 
     def is_met(prompt: Prompt) -> bool:
         # Unlike in `require_columns`, an empty text or list may mean something to the function.
-        return all(prompt.metadata.get(name) is not None for name in required)
+        return all(get_column(prompt, name) is not None for name in required)
 
     return require(" and ".join(f"a column for its argument `{name}`" for name in required), is_met)
 
 
-def _collect_columns(samples: Sequence[Sample]) -> dict[str, object]:
+def _collect_columns(samples: Sequence[Sample], parameters: Collection[str]) -> dict[str, object]:
     """Return the metadata of the prompts by column, with None for missing values, and by row as `metadata`."""
     rows = [dict(sample.prompt.metadata) for sample in samples]
     columns: dict[str, object] = {"metadata": rows}
     for name in sorted(set().union(*rows)):
         columns[name] = [row.get(name) for row in rows]
+    for name in set(parameters).difference(OUTPUT_NAMES, PROMPT_NAMES, TRL_OUTPUT_NAMES):
+        if column := find_column(columns, name):  # `answer` gets the column `Answer`
+            columns[name] = columns[column]
     return columns
 
 

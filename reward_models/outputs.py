@@ -13,6 +13,8 @@ from raftdiff.core.types import InputImage, Sample
 from raftdiff.data.images import to_tensor as to_pixels
 from raftdiff.data.input_images import open_input_image
 
+from .requirements import get_column
+
 
 def get_pixels(sample: Sample) -> torch.Tensor:
     """Return the generated image as a tensor.
@@ -98,7 +100,7 @@ def get_references(sample: Sample, key: str) -> list[str]:
     Raises:
         DataError: the prompt has no such column.
     """
-    value = sample.prompt.metadata.get(key)
+    value = get_column(sample.prompt, key)
     if value is None:
         columns = ", ".join(sorted(sample.prompt.metadata)) or "nothing"
         raise DataError(

@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 import torch
 
 from raftdiff.core.errors import DataError, short_repr
 from raftdiff.core.reward import PromptRequirement
 from raftdiff.core.types import Prompt
+from raftdiff.data.rows import find_column
 
 Requirements = Mapping[str, PromptRequirement | None]
 """The requirement of each reward by its name. None for a reward that applies to all prompts."""
+
+
+def get_column(prompt: Prompt, name: str) -> Any:
+    """Return a column of a prompt, whose name may differ in letter case and spaces, or None if there is none."""
+    return prompt.metadata.get(find_column(prompt.metadata, name) or name)
 
 
 def require(description: str, is_met: Callable[[Prompt], bool]) -> PromptRequirement:
@@ -23,7 +30,7 @@ def require_columns(*names: str) -> PromptRequirement:
     """Require a value in each of these columns. A .csv file has empty texts for missing values."""
 
     def is_met(prompt: Prompt) -> bool:
-        return all(prompt.metadata.get(name) not in (None, "", [], ()) for name in names)
+        return all(get_column(prompt, name) not in (None, "", [], ()) for name in names)
 
     return require(" and ".join(f"the column `{name}`" for name in names), is_met)
 

@@ -7,15 +7,19 @@ import logging
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Literal, NamedTuple
 
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.types import Prompt
+from raftdiff.data.columns import report_unused_columns
 from raftdiff.data.input_images import check_input_images
-from raftdiff.data.prompts import PromptSource, load_prompts
+from raftdiff.data.prompts import PromptSource, is_registered_source, load_prompts
+from raftdiff.data.rows import normalize_column
 from raftdiff.data.triggers import add_trigger
 from raftdiff.functional.seeds import take_evenly
+from raftdiff.reward_models.requirements import list_columns
 
 from .resolve import create_algorithm, resolve
 from .triggers import resolve_triggers
@@ -224,7 +228,9 @@ def load_model_prompts(
         DataError: as in `load_prompts`, or an input image is missing or unsuitable for the pipeline.
     """
     if model.modality == "text":
-        return load_prompts(source, verbatim=True, system_messages=True, require_variety=require_variety)
+        prompts = load_prompts(source, verbatim=True, system_messages=True, require_variety=require_variety)
+        _report_columns(source, list_columns(prompts))
+        return prompts
     signature = inspect(model, pipeline)
     if signature is None:  # loading the model reports the reason
         return [Prompt(text="")] if source in EMPTY_SOURCES else load_prompts(source, require_variety=require_variety)
@@ -244,11 +250,17 @@ def load_model_prompts(
             source if isinstance(source, str) else "the list of prompts",
             unused,
         )
+    _report_columns(source, list_other_columns(prompts))
     required = [name for name in signature.required_images if name not in model.call_kwargs]
     check_input_images(prompts, image_arguments, required, pipeline_name)
     if "image" in image_arguments and not any(prompt.input_images for prompt in prompts):
         logger.info("no prompt has an `image`: %s generates images from the texts alone", pipeline_name)
     return prompts
+
+
+def _report_columns(source: PromptSource, columns: Sequence[str]) -> None:
+    if isinstance(source, str | Path) and not is_registered_source(str(source)):
+        report_unused_columns(source, columns)
 
 
 def _load_unconditional_prompt(source: PromptSource, pipeline_name: str) -> list[Prompt]:
@@ -264,6 +276,15 @@ def _load_unconditional_prompt(source: PromptSource, pipeline_name: str) -> list
     return prompts
 
 
+def list_other_columns(prompts: Sequence[Prompt]) -> list[str]:
+    """List the columns that only rewards can read, apart from those of `describe_unused_settings`."""
+    return [name for name in list_columns(prompts) if not _is_setting(name)]
+
+
+def _is_setting(column: str) -> bool:
+    return normalize_column(column) in PER_PROMPT_SETTINGS or column.startswith("--")
+
+
 def describe_unused_settings(prompts: Sequence[Prompt]) -> str | None:
     """Describe the per-prompt generation settings in the metadata, which raftdiff ignores.
 
@@ -273,7 +294,7 @@ def describe_unused_settings(prompts: Sequence[Prompt]) -> str | None:
     all_names: set[str] = set()
     num_prompts = 0
     for prompt in prompts:
-        names = [name for name in prompt.metadata if name in PER_PROMPT_SETTINGS or name.startswith("--")]
+        names = [name for name in prompt.metadata if _is_setting(name)]
         if names:
             all_names.update(names)
             num_prompts += 1

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from raftdiff.assembly.prompts import describe_unused_settings
+from raftdiff.assembly.prompts import describe_unused_settings, list_other_columns
 from raftdiff.config.loading import validate_settings
 from raftdiff.config.schema import DataConfig
 from raftdiff.config.yaml_io import parse_yaml
@@ -121,6 +121,8 @@ def _describe_prompts(summary: PromptSummary) -> TableRows:
     yield "distinct prompts", f"{len(summary.prompts):,}"
     if unused_settings := describe_unused_settings(summary.prompts):
         yield "not used", truncate(unused_settings, 200)
+    if columns := list_other_columns(summary.prompts):
+        yield "only for rewards", truncate(", ".join(columns), 200)
     yield from _describe_prompt_lengths(summary.word_counts)
 
 

@@ -359,7 +359,7 @@ def add_score_options(parser: ArgumentParser) -> None:
     parser.add_argument(
         "path",
         type=local_path,
-        help="a folder of images with a metadata.jsonl (`file_name`, `text`), or a .jsonl or parquet file of texts "
+        help="a folder of images with a metadata.jsonl (`file_name`, `text`), or a table of texts "
         "(`prompt`, `completion`)",
     )
     add_rewards(parser, required=True)

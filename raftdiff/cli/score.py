@@ -14,6 +14,7 @@ from raftdiff.assembly.rewards import build_reward
 from raftdiff.config.overrides import read_rewards
 from raftdiff.config.schema import DataConfig
 from raftdiff.core.types import Prompt, Sample
+from raftdiff.data.caption_tables import SCORES_FILE
 from raftdiff.data.user_data import load_texts, read_folder
 from raftdiff.functional.intervals import two_way_interval
 from raftdiff.reward_models.requirements import describe_coverage
@@ -34,7 +35,7 @@ class _ScoredItem:
 def run(args: Namespace, console: Console) -> None:
     """Score all samples with each reward in turn, print the means, and write the scores to a CSV file."""
     reward_configs = read_rewards(args)
-    is_text = args.path.suffix in (".jsonl", ".parquet")
+    is_text = args.path.is_file()
     items: dict[str, _ScoredItem] = {}
     reward_names = []
     table = Table("reward", "mean", "95% interval", "scored")
@@ -67,7 +68,7 @@ def run(args: Namespace, console: Console) -> None:
         header = ["prompt", "completion", *reward_names]
         rows = [[item.prompt.text, item.output, *item.scores] for item in items.values()]
     else:
-        file = args.path / "scores.csv"
+        file = args.path / SCORES_FILE
         header = ["file_name", "text", *reward_names]
         rows = [[item.output, item.prompt.text, *item.scores] for item in items.values()]
     write_csv(file, header, rows)
@@ -83,7 +84,7 @@ def _label_seed(sample_id: str, prompt: Prompt) -> str:
 def _read_texts(path: Path) -> Callable[[], Iterable[tuple[Sample, str]]]:
     """Read texts with prompts. Like `read_folder`, return a function that lists the samples with their outputs."""
     samples = []
-    for index, (prompt, *completions) in enumerate(load_texts(DataConfig(path=str(path)))):
+    for index, (prompt, *completions) in enumerate(load_texts(DataConfig(path=str(path)), is_scored=True)):
         [text] = completions
         samples.append((Sample(id=f"{index:06d}", prompt=prompt, seed=0, text=text), text))
     return lambda: samples

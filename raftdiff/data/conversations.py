@@ -45,7 +45,7 @@ def read_conversation_prompt(row: DataRow, column: str) -> Prompt:
         DataError: the messages are invalid.
     """
     messages = _read_messages(row, column)
-    if column.lower() in ("messages", "chosen") and messages[-1]["role"] == "assistant":
+    if column in ("messages", "chosen") and messages[-1]["role"] == "assistant":
         messages = messages[:-1]
     return _build_prompt(row, messages, used_columns=[column])
 
@@ -78,6 +78,11 @@ def _iter_turns(row: DataRow) -> Iterator[tuple[Prompt, str]]:
     if not answer_indices:
         raise DataError(f"{row.where}: `messages` has no answer to learn; add an assistant message")
     for index in answer_indices:
+        weight = messages[index].get("weight", 1)  # in the files of OpenAI's fine-tuning, and of axolotl
+        if weight not in (0, 1):
+            raise DataError(f"{row.where}: an answer has the weight {short_repr(weight)}; use 1 to learn it, or else 0")
+        if not weight:
+            continue
         prompt = _build_prompt(row, messages[:index], used_columns=["prompt", "messages"])
         yield prompt, _read_answer(row, "messages", messages[index])
 
@@ -92,7 +97,7 @@ def _read_example(row: DataRow, columns: Sequence[str]) -> tuple[Prompt, *tuple[
             answers.append(_read_answer(row, column, last))
         else:
             history = []
-            answers.append(_read_text(row, column))
+            answers.append(_read_text(row, column, may_be_blank=len(columns) > 1))  # as some of HH-RLHF's answers are
         histories.append(history)
     history = histories[0]
     if history != histories[-1]:
@@ -194,11 +199,18 @@ def _join_content(content: Json, where: str) -> str:
     return "".join(part["text"] for part in parts)
 
 
-def _read_text(row: DataRow, column: str) -> str:
+def _read_text(row: DataRow, column: str, *, may_be_blank: bool = False) -> str:
     text = row.values.get(column)
-    if not isinstance(text, str) or not text.strip():
+    if isinstance(text, str) and (text if may_be_blank else text.strip()):
+        return validate_text(text, row.where)
+    if column in row.values:
+        raise DataError(f"{row.where}: no text in `{column}`, which is {short_repr(text)}; give one, or remove the row")
+    if column == "prompt" and "chosen" in row.values:
         raise DataError(
-            f"{row.where}: no text in `{column}` ({row.columns_hint}); each row has `prompt` and `completion`, or "
-            "`prompt`, `chosen` and `rejected`, or `messages`"
+            f"{row.where}: no text in `prompt` ({row.columns_hint}), and `chosen` and `rejected` do not begin with the "
+            "same words; add that column, or name it in data.columns"
         )
-    return validate_text(text, row.where)
+    raise DataError(
+        f"{row.where}: no text in `{column}` ({row.columns_hint}); each row has `prompt` and `completion`, or "
+        "`prompt`, `chosen` and `rejected`, or `messages`; data.columns maps other names to these"
+    )

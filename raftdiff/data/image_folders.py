@@ -18,7 +18,8 @@ from raftdiff.storage.file_errors import wrap_read_errors
 
 from .images import IMAGE_EXTENSIONS, open_image
 from .prompt_metadata import extract_prompt, parse_webui_prompt
-from .rows import DataRow, normalize_filename, validate_text
+from .rows import DataRow, normalize_filename
+from .text_files import iter_lines
 
 CAPTION_EXTENSIONS = (".txt", ".caption")
 SYSTEM_FILES = {"thumbs.db", "desktop.ini", "__macosx", "@eadir", "$recycle.bin", "system volume information"}
@@ -298,12 +299,13 @@ def find_train_folder(folder: Path) -> tuple[Path, list[str]]:
     top = next(iter_directories(folder))
     subfolders = [name for name in top.folders if not is_empty(folder / name)]
     for train_name, known_siblings in ((TRAIN, OTHER_SPLITS), (KOHYA_IMAGE_FOLDER, KOHYA_OTHER_FOLDERS)):
-        if top.images or train_name not in subfolders:
+        train_folder = next((name for name in subfolders if name.lower() == train_name), None)
+        if top.images or train_folder is None:
             continue
-        siblings = [name for name in subfolders if name != train_name]
+        siblings = [name for name in subfolders if name != train_folder]
         # Among unrelated folders, "train" is a class of images.
-        if not siblings or any(name in known_siblings for name in siblings):
-            return folder / train_name, siblings
+        if not siblings or any(name.lower() in known_siblings for name in siblings):
+            return folder / train_folder, siblings
     return folder, []
 
 
@@ -430,8 +432,7 @@ def _read_captions(file: Path, caption_files: Sequence[str]) -> list[str]:
     if caption_files:
         path = file.with_name(caption_files[0])
         with wrap_read_errors(path):
-            caption = path.read_bytes().decode("utf-8-sig", errors="surrogateescape")
-        validate_text(caption, str(path))
+            caption = "".join(iter_lines(path))
         prompt = parse_webui_prompt(caption)
         if prompt is None:
             return [" ".join(line.split()) for line in caption.splitlines() if line.strip()]

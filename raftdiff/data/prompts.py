@@ -22,19 +22,22 @@ from raftdiff.core.types import Message, Prompt
 from raftdiff.storage.cache_paths import get_cache_path
 from raftdiff.storage.files import write_file
 
+from .columns import check_unweighted, standardize_columns
 from .conversations import build_text_prompt, has_messages, read_conversation_prompt
 from .input_images import parse_input_images
+from .notices import log_once
 from .readers import LINE_COLUMN, READERS
 from .rows import DataRow, as_json, locate_column, validate_text
 from .sources import DataSource, find_source
-from .webui_syntax import has_emphasis, strip_webui_syntax
+from .text_layouts import convert_prompt
+from .webui_syntax import check_supported_syntax, expand_choices, has_emphasis, strip_webui_syntax
 
 logger = logging.getLogger(__name__)
 PROMPT_COLUMNS = ("prompt", "caption", "text", "prompts")
 CONVERSATION_COLUMNS = ("messages", "chosen")  # have a prompt and its answer
 ONE_PROMPT_HINT = 'a single prompt goes into a list, as in ["a red circle"]'
 
-_OPTION = re.compile(r"\s+--(?=[a-z])", re.IGNORECASE)
+_OPTION = re.compile(r"(?<!\s)\s++--(?=[a-z])", re.IGNORECASE)
 
 PromptSource = str | Path | Sequence[str | Prompt | Mapping[str, object] | Sequence[Message]]
 
@@ -57,15 +60,16 @@ def load_prompts(
     - a text file with one prompt per line. Lines that begin with `#` are comments. Options at the end of a line, as in
       `a cat --n blurry --w 512`, become metadata with the names `--n` and `--w`
     - a `.jsonl`, `.json`, `.csv`, `.tsv` or `.parquet` file. The prompt is the first of `PROMPT_COLUMNS` that exists,
-      in upper or lower case, or the conversation in `messages` or `chosen` without its final answer.
-      The other columns become metadata. Dates, decimals and paths become strings, and binary columns are skipped.
-      Columns in `image_arguments` have input images: paths relative to the prompt file, or bytes.
+      in any spelling, the conversation in `messages` or `chosen` without its final answer, or that of
+      `convert_prompt`. The other columns become metadata. Dates, decimals and paths become strings, and binary columns
+      are skipped. Columns in `image_arguments` have input images: paths relative to the prompt file, or bytes.
     - a registered source such as `packaged:train` or `shapes:bare/24`, see `load_packaged_prompts` and
       `raftdiff.shapes.prompts`
 
-    Text files are UTF-8, with or without a byte order mark, with any line endings. They are streamed.
+    Files are streamed. docs/data.md lists their encodings and limits.
 
-    Texts go through `strip_webui_syntax`. If one had weights, the metadata `weights` is the original.
+    Texts go through `expand_choices` and `strip_webui_syntax`. If one had weights, the metadata `weights` is the
+    original.
 
     Args:
         source: the prompts, in one of the forms above.
@@ -116,6 +120,7 @@ def iter_prompts(
     source: PromptSource, *, image_arguments: Collection[str], verbatim: bool, system_messages: bool
 ) -> Iterator[Prompt]:
     """Yield the prompts of a source, including duplicates. See `load_prompts`."""
+    empty_rows = []
     for row in _iter_source(source):
         if isinstance(row, Prompt):
             yield row
@@ -123,8 +128,13 @@ def iter_prompts(
         if row.values.keys() == {LINE_COLUMN}:
             line = str(row.values[LINE_COLUMN]).strip()
             row = replace(row, values={"prompt": line} if verbatim else _parse_line(line))
-        if prompt := _to_prompt(row, image_arguments, verbatim=verbatim, system_messages=system_messages):
-            yield prompt
+        check_unweighted(row)
+        prompts = _to_prompts(convert_prompt(row), image_arguments, verbatim=verbatim, system_messages=system_messages)
+        if not prompts and len(row.values) > 1:
+            empty_rows.append(row.where)
+        yield from prompts
+    if empty_rows:
+        log_once(f"{len(empty_rows):,} rows without a prompt are skipped, the first: {empty_rows[0]}")
 
 
 def _are_all_equivalent(prompts: Sequence[Prompt], verbatim: bool) -> bool:
@@ -166,7 +176,8 @@ def _iter_source(source: PromptSource) -> Iterator[DataRow | Prompt]:
                 metadata = {name: as_json(value, locate_column(where, name)) for name, value in row.metadata.items()}
                 yield replace(row, metadata=metadata)
             elif isinstance(row, Mapping):
-                yield DataRow(where, {str(name): _convert_path(name, value) for name, value in row.items()})
+                values = standardize_columns(((str(name), value) for name, value in row.items()), where)
+                yield DataRow(where, {name: _convert_path(name, value) for name, value in values.items()})
             else:
                 yield DataRow(where, {"prompt": row})
 
@@ -220,7 +231,7 @@ def _list_items(source: object) -> list[Any]:
 
 def _is_file_name(item: object) -> bool:
     if isinstance(item, str):
-        return " " not in item and item.endswith(tuple(READERS))
+        return " " not in item and item.lower().endswith(tuple(READERS))
     return isinstance(item, Path)
 
 
@@ -240,31 +251,40 @@ def _find_prompt_column(row: DataRow) -> str:
     """Return the name of the column with the prompt. Raises DataError if there is none."""
     # Conversations go before `text`, in which datasets keep them templated and with their answers.
     conversations = [name for name in CONVERSATION_COLUMNS if has_messages(row, name)]
-    by_lowercase = {str(name).strip().lower(): name for name in row.values}
     for name in ("prompt", *conversations, *PROMPT_COLUMNS):
         if name in row.values:
             return name
-        if name in by_lowercase:
-            return by_lowercase[name]
-    names = truncate(", ".join(map(str, row.values)))
-    raise DataError(f"{row.where}: none of {', '.join(PROMPT_COLUMNS)} among {names}; rename one")
+    names = truncate(", ".join(row.values))
+    has_texts = any(isinstance(value, str) for value in row.values.values())
+    advice = (
+        "call the column with the prompts `prompt`" if has_texts else "add a column `prompt` with a text in each row"
+    )
+    if "chosen" in row.values:
+        advice = "add `prompt`, or begin `chosen` and `rejected` with the same words"
+    elif has_texts and any(" " in name for name in row.values):
+        advice += ", or if these are no names of columns, add a header"
+    raise DataError(f"{row.where}: none of {', '.join(PROMPT_COLUMNS)} among {names}; {advice}")
 
 
-def _to_prompt(
+def _to_prompts(
     row: DataRow, image_arguments: Collection[str], *, verbatim: bool, system_messages: bool
-) -> Prompt | None:
-    """Convert a row to a prompt, or to None if its text is empty."""
+) -> list[Prompt]:
+    """Convert a row to a prompt, or to one for each of its choices, or to none if its text is empty."""
     column = _find_prompt_column(row)
     if has_messages(row, column):
-        return read_conversation_prompt(row, column)
+        return [read_conversation_prompt(row, column)]
     text = row.values[column]
     if not isinstance(text, str | None):
         where = locate_column(row.where, column)
         raise DataError(f"{where} is {short_repr(text)}, not text; give one string or list of messages per row")
     original = validate_text(text or "", row.where)
-    text = original if verbatim else strip_webui_syntax(original).strip()
-    if not text.strip():
-        return None
+    texts = [original]
+    if not verbatim:
+        check_supported_syntax(original, row.where)
+        texts = [strip_webui_syntax(choice).strip() for choice in expand_choices(original, row.where)]
+    texts = [text for text in texts if text.strip()]
+    if not texts:
+        return []
     input_images = {}
     for name, value in row.values.items():
         if name in image_arguments:
@@ -273,11 +293,11 @@ def _to_prompt(
                 input_images[name] = images
     used_columns = (column, *image_arguments)
     if system_messages:
-        return build_text_prompt(row, text, used_columns=used_columns)
+        return [build_text_prompt(row, text, used_columns=used_columns) for text in texts]
     metadata = row.metadata(without=used_columns)
     if not verbatim and has_emphasis(original):
         metadata.setdefault("weights", original)
-    return Prompt(text=text, metadata=metadata, input_images=input_images)
+    return [Prompt(text=text, metadata=metadata, input_images=input_images) for text in texts]
 
 
 def is_registered_source(source: str) -> bool:

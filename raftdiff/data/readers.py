@@ -5,46 +5,54 @@ Embedded images are read only for the rows that need them.
 
 from __future__ import annotations
 
-import csv
 import json
 import re
 import tarfile
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import replace
 from functools import partial
 from itertools import chain, groupby, islice
-from pathlib import Path, PurePath, PurePosixPath
-from typing import TYPE_CHECKING
+from pathlib import Path, PurePath, PurePosixPath, PureWindowsPath
+from typing import TYPE_CHECKING, Any
 
-from raftdiff.core.errors import DataError, truncate
+from raftdiff.core.errors import DataError, short_repr, truncate
 from raftdiff.storage.file_errors import wrap_read_errors
 
-from .rows import IMAGE_COLUMNS, ROW_BUFFER_SIZE, DataRow, LazyValue, validate_text
+from .columns import standardize_columns
+from .csv_tables import iter_csv_rows
+from .image_folders import iter_directories
+from .images import IMAGE_EXTENSIONS
+from .rows import IMAGE_COLUMNS, ROW_BUFFER_SIZE, DataRow, LazyValue, normalize_filename
+from .text_files import CODE_FENCE, MAX_RECORD_LENGTH, iter_lines, open_text
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
 LINE_COLUMN = "line"  # the column of text files
-MAX_RECORD_LENGTH = 1 << 24  # characters of a line or an object; longer ones could fill the memory
 CHUNK = 1 << 20  # characters
+MAX_KEY_DEPTH = 8  # of the path of an image in an index of captions; the folders above are not compared
 BINARY_TYPES = ("binary", "large_binary", "binary_view", "fixed_size_binary")  # types of Arrow
 TEXT_EXTENSIONS = ("txt", "caption", "json")  # in a WebDataset shard
 OTHER_TEXT_SUFFIXES = ("", ".text", ".list", ".lst", ".prompts")  # read like .txt
 
 _JSON_START = re.compile(r'\s*[\[{][\s\[{]*("|$)')
-_TABLE_HEADER = re.compile(r'(^|[,;\t])"?prompts?"?([,;]\S|\t|$)|(^|\t)(caption|text)\t', re.IGNORECASE)
+_TABLE_HEADER = re.compile(
+    r'(^|[,;\t])"?prompts?"?([,;]\S|\t|$)|^(caption|text)\t|\t(caption|text|chosen)(\t|$)', re.IGNORECASE
+)
 _LIST_START = re.compile(r"\A([\s\ufeff]*)\[")
 _NEXT_VALUE = re.compile(r"[^\s\ufeff,\]]|\Z")
 
 
-def iter_file_rows(path: str | Path) -> Iterator[DataRow]:
+def iter_file_rows(path: str | Path, named_columns: Collection[str] = ()) -> Iterator[DataRow]:
     """Stream the rows of one file, in the format that its extension indicates.
 
     Args:
         path: a local file, or the fsspec URI of a parquet file.
+        named_columns: the columns that `data.columns` names.
 
     Yields:
-        The rows in order. Binary values are `LazyValue` objects.
+        The rows that are not empty, with the column names of `standardize_name`. Binary values are `LazyValue` objects.
 
     Raises:
         DataError: the format is unknown, a row is invalid, or the file is corrupt. The message names the file and the
@@ -58,66 +66,32 @@ def iter_file_rows(path: str | Path) -> Iterator[DataRow]:
     elif suffix in OTHER_TEXT_SUFFIXES:
         read = _iter_text_rows
     else:
-        raise DataError(f"{path}: unknown format {suffix}; convert or rename the file to one of {', '.join(READERS)}")
+        raise DataError(f"{path}: unknown format {suffix}; save the file as one of {', '.join(READERS)}")
     with wrap_read_errors(path):
-        yield from read(path)
+        if read is _iter_text_rows and _has_tab_separated_header(Path(path)):  # "Unicode Text" in Excel
+            read = iter_csv_rows
+        rows = iter_csv_rows(Path(path), named_columns) if read is iter_csv_rows else read(path)
+        for row in rows:
+            if any(value not in (None, "") for value in row.values.values()):
+                yield replace(row, values=standardize_columns(row.values.items(), row.where))
+
+
+def _has_tab_separated_header(path: Path) -> bool:
+    line = next(iter_lines(path), "")
+    return "\t" in line and _TABLE_HEADER.search(line) is not None
 
 
 def _iter_text_rows(path: Path) -> Iterator[DataRow]:
     """Yield a row for each line. Raises DataError if the file begins like JSON or like a table."""
-    for number, line in enumerate(_iter_lines(path), start=1):
+    for number, line in enumerate(iter_lines(path), start=1):
         where = f"{path}, line {number}"
         if number == 1 and (_JSON_START.match(line) or _TABLE_HEADER.search(line)):
             raise DataError(
-                f"{where}: this looks like JSON or the header of a table; rename the file to .jsonl, .csv or .tsv, or "
-                "begin it with an empty line if each line is a prompt"
+                f"{where}: this looks like JSON or the header of a table; rename the file to .jsonl or .csv, or begin "
+                "it with an empty line if each line is a prompt"
             )
-        yield DataRow(where, {LINE_COLUMN: line})
-
-
-def _iter_lines(path: Path) -> Iterator[str]:
-    """Yield the lines of a UTF-8 file, without leading byte order marks."""
-    # Read invalid UTF-8 as surrogates, so that the error can name its line.
-    with path.open(encoding="utf-8", errors="surrogateescape") as file:
-        read_line = partial(file.readline, MAX_RECORD_LENGTH + 1)
-        for number, line in enumerate(iter(read_line, ""), start=1):
-            where = f"{path}, line {number}"
-            if len(line) > MAX_RECORD_LENGTH:
-                raise DataError(f"{where}: longer than {MAX_RECORD_LENGTH} characters; is this a text file?")
-            yield validate_text(line, where).lstrip("\ufeff")
-
-
-class _UnquotedTsv(csv.excel_tab):
-    quoting = csv.QUOTE_NONE
-
-
-def _iter_tsv_rows(path: Path) -> Iterator[DataRow]:
-    """Yield the rows of a tab-separated file with a header.
-
-    pandas and spreadsheets quote fields as in CSV, and other programs do not. Quotes are ordinary characters unless the
-    whole file is validly quoted.
-    """
-    try:
-        for _ in csv.reader(_iter_lines(path), csv.excel_tab, strict=True):
-            pass
-    except csv.Error:
-        return _iter_csv_rows(path, _UnquotedTsv)
-    return _iter_csv_rows(path, csv.excel_tab)
-
-
-def _iter_csv_rows(path: Path, dialect: type[csv.Dialect] = csv.excel) -> Iterator[DataRow]:
-    """Yield the rows of a file with a header."""
-    rows = csv.DictReader(_iter_lines(path), dialect=dialect, strict=True)
-    try:
-        for values in rows:
-            where = f"{path}, line {rows.line_num}"
-            if None in values:  # DictReader's key for fields without a column
-                raise DataError(
-                    f"{where}: more fields than the header has; put texts with {dialect.delimiter!r} in double quotes"
-                )
-            yield DataRow(where, values, path.parent)
-    except csv.Error as error:
-        raise DataError(f"{path}, line {rows.reader.line_num}: not CSV ({error}); check the quotes") from None
+        if line.strip() and not CODE_FENCE.fullmatch(line.strip()):
+            yield DataRow(where, {LINE_COLUMN: line})
 
 
 def _iter_json_rows(path: Path) -> Iterator[DataRow]:
@@ -126,9 +100,9 @@ def _iter_json_rows(path: Path) -> Iterator[DataRow]:
     The images that they name are in the folder of the file. Those of `train.json` may be in a folder `train` there.
     """
     split_folder = path.with_suffix("")
-    folder = split_folder if path.suffix == ".json" and split_folder.is_dir() else path.parent
-    decode = json.JSONDecoder().raw_decode
-    with path.open(encoding="utf-8", errors="surrogateescape") as file:
+    folder = split_folder if path.suffix.lower() == ".json" and split_folder.is_dir() else path.parent
+    decode = json.JSONDecoder(object_pairs_hook=_build_object).raw_decode
+    with open_text(path) as file:
         text, is_list = _LIST_START.subn(r"\1", file.read(CHUNK))
         position = 0
         line = 1
@@ -140,6 +114,8 @@ def _iter_json_rows(path: Path) -> Iterator[DataRow]:
             where = f"{path}, line {line}"
             try:
                 values, position = decode(text, start)
+            except DataError as error:
+                raise DataError(f"{where}: {error}") from None
             except (ValueError, RecursionError) as error:
                 chunk = file.read(CHUNK)
                 if chunk and len(text) - start <= MAX_RECORD_LENGTH:
@@ -149,15 +125,63 @@ def _iter_json_rows(path: Path) -> Iterator[DataRow]:
                 if start == len(text):
                     break
                 reason = getattr(error, "msg", None) or truncate(str(error))
-                raise DataError(f"{where}: not JSON ({reason}); write one object per line") from None
+                raise DataError(
+                    f"{where}: not JSON ({reason}): {short_repr(text[start : start + 100])}; write one object of at "
+                    f"most {MAX_RECORD_LENGTH:,} characters per line"
+                ) from None
             if is_list and isinstance(values, str):
                 values = {"prompt": values}
             if not isinstance(values, dict):
                 raise DataError(f'{where}: not a JSON object; write {{"name": "value", ...}} on each line')
-            yield DataRow(where, values, folder)
+            if _is_caption_index(values):
+                yield from _iter_caption_index(path, values)
+            else:
+                yield DataRow(where, values, folder)
             line += text.count("\n", start, position)
     if is_list and not is_closed:
         raise DataError(f"{path}, line {line}: the list has no closing ], so the file is truncated; copy it again")
+
+
+def _build_object(items: list[tuple[str, Any]]) -> dict[str, Any]:
+    values = {}
+    for name, value in items:
+        if name in values:
+            raise DataError(f"an object has {short_repr(name)} twice; remove one")
+        values[name] = value
+    return values
+
+
+def _is_caption_index(values: Mapping[str, object]) -> bool:
+    """Return whether an object maps images to their captions, or like kohya's `meta_cap.json`, to objects with them."""
+    entries = values.values()
+    if all(isinstance(entry, dict) for entry in entries):
+        return any(isinstance(entry, dict) and entry.keys() & {"caption", "tags"} for entry in entries)
+    return all(name.lower().endswith(IMAGE_EXTENSIONS) for name in values)
+
+
+def _iter_caption_index(path: Path, index: Mapping[str, Any]) -> Iterator[DataRow]:
+    """Yield a row for each image. Its key is its name, with or without the extension, or a path on any machine."""
+    images: dict[str, list[Path]] = {}
+    for directory in iter_directories(path.parent):
+        for name in directory.images:
+            file = (directory.path / name).relative_to(path.parent)
+            for ending in {*_list_endings(file), *_list_endings(file.with_suffix(""))}:
+                images.setdefault(ending, []).append(file)
+    for key, entry in index.items():
+        where = f"{path}, {truncate(key, 100)}"
+        files = next((images[ending] for ending in _list_endings(PureWindowsPath(key)) if ending in images), [])
+        if len(files) > 1:
+            raise DataError(f"{where}: this may be {files[0]} or {files[1]}; name it with its folder and extension")
+        caption = entry
+        if isinstance(entry, dict):  # kohya's trainers append the tags to the caption
+            caption = ", ".join(str(entry[name]) for name in ("caption", "tags") if entry.get(name))
+        yield DataRow(where, {"file_name": str(files[0]) if files else key, "caption": caption}, path.parent)
+
+
+def _list_endings(path: PurePath) -> list[str]:
+    """List the normalized endings of a path, such as `b/c` and `c`, the longest first."""
+    names = path.parts[-MAX_KEY_DEPTH:]
+    return [normalize_filename("/".join(names[start:])) for start in range(len(names))]
 
 
 def _iter_table_rows(path: str | Path) -> Iterator[DataRow]:
@@ -182,7 +206,7 @@ def _iter_row_groups(path: str | Path) -> Iterator[tuple[pa.Schema, Callable[...
     import pyarrow as pa
     import pyarrow.parquet as pq
 
-    if str(path).endswith(".arrow"):
+    if str(path).lower().endswith(".arrow"):
         with pa.memory_map(str(path)) as file, pa.ipc.open_stream(file) as batches:
             for batch in batches:
                 yield batch.schema, lambda columns, batch=batch: iter([batch.select(columns)])
@@ -275,8 +299,8 @@ READERS: Mapping[str, Callable[..., Iterator[DataRow]]] = {
     ".jsonl": _iter_json_rows,
     ".ndjson": _iter_json_rows,
     ".json": _iter_json_rows,
-    ".csv": _iter_csv_rows,
-    ".tsv": _iter_tsv_rows,
+    ".csv": iter_csv_rows,
+    ".tsv": iter_csv_rows,
     ".txt": _iter_text_rows,
     ".parquet": _iter_table_rows,
     ".arrow": _iter_table_rows,

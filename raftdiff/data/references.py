@@ -18,6 +18,7 @@ from raftdiff.core.references import ReferenceImage, ReferenceSet
 from raftdiff.storage.cache_paths import describe_file
 from raftdiff.storage.file_errors import wrap_read_errors
 
+from .caption_tables import find_caption_tables, is_metadata_table
 from .captions import TrainingData, assign_concepts
 from .image_folders import (
     CAPTION_EXTENSIONS,
@@ -28,7 +29,7 @@ from .image_folders import (
     iter_image_rows,
 )
 from .images import FORMATS, decode_image
-from .readers import READERS, iter_file_rows
+from .readers import iter_file_rows
 from .rows import DataRow, find_file, validate_text
 from .webui_syntax import escape_brackets
 
@@ -52,8 +53,8 @@ def iter_reference_rows(data: TrainingData, files: Collection[str] | None = None
     """
     folder = Path(data.path)
     listed = {}
-    for table in sorted(path for path in folder.rglob("metadata.*") if path.suffix in READERS):
-        for row in iter_file_rows(table):
+    for table in sorted(filter(is_metadata_table, folder.rglob("*"))) or find_caption_tables(folder):
+        for row in iter_file_rows(table, data.columns.values()):
             mapped = row.map_columns(data.columns)
             name = mapped.values.get(mapped.image_column)
             if isinstance(name, str) and mapped.captions:

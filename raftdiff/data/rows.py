@@ -20,7 +20,7 @@ from raftdiff.core.fields import convert_numeric
 from raftdiff.storage.file_errors import wrap_read_errors
 
 from .images import IMAGE_EXTENSIONS
-from .webui_syntax import strip_webui_syntax
+from .webui_syntax import expand_choices, strip_webui_syntax
 
 MAX_DEPTH = 100  # levels of nested lists and objects
 IMAGE_COLUMNS = {"image", "file_name", "image_path", "file_path", *(extension[1:] for extension in IMAGE_EXTENSIONS)}
@@ -67,7 +67,9 @@ class DataRow:
             value = self.values.get(name)
             texts = [text for text in (value if isinstance(value, list) else [value]) if isinstance(text, str)]
             if texts:
-                plain_texts = [strip_webui_syntax(validate_text(text, self.where)).strip() for text in texts]
+                texts = [validate_text(text, self.where) for text in texts]
+                choices = [choice for text in texts for choice in expand_choices(text, self.where)]
+                plain_texts = [strip_webui_syntax(text).strip() for text in choices]
                 return list(dict.fromkeys(filter(None, plain_texts)))
         return []
 
@@ -118,9 +120,10 @@ class DataRow:
             return self
         values = dict(self.values)
         for standard_name, column in columns.items():
-            if column not in self.values:
+            name = find_column(self.values, column)
+            if name is None:
                 raise self.missing_column_error(column)
-            values[standard_name] = self.values[column]
+            values[standard_name] = self.values[name]
         return replace(self, values=values)
 
     def missing_column_error(self, column: str) -> DataError:
@@ -167,6 +170,19 @@ class ImageCell:
         if not isinstance(value, bytes | Path):
             raise DataError(f"{self.row.where}: there is no image in the column `{self.column}`")
         return value
+
+
+def normalize_column(name: str) -> str:
+    """Return the name of a column in lower case, with underscores for spaces."""
+    return "_".join(name.casefold().split())
+
+
+def find_column(columns: Collection[str], name: str) -> str | None:
+    """Return the column of this name, or else the first that differs only in letter case, spaces and underscores."""
+    if name in columns:
+        return name
+    wanted = normalize_column(name).replace("_", "")
+    return next((column for column in columns if normalize_column(column).replace("_", "") == wanted), None)
 
 
 def locate_column(where: str, column: object) -> str:
@@ -270,9 +286,9 @@ def normalize_filename(name: str) -> str:
     """Remove the differences that Windows and macOS ignore in file names.
 
     Returns:
-        The name in Unicode form NFC, case-folded.
+        The name in Unicode form NFC, case-folded, and without surrounding spaces.
     """
-    return unicodedata.normalize("NFC", name).casefold()
+    return unicodedata.normalize("NFC", name).casefold().strip()
 
 
 def find_file(folder: Path, name: str) -> Path:

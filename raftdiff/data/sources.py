@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from functools import partial
-from itertools import chain
 from pathlib import Path
 
 from raftdiff.config.schema import DataConfig
@@ -18,6 +17,7 @@ from raftdiff.storage.file_errors import wrap_read_errors
 from raftdiff.storage.object_store import check_credentials
 
 from . import image_folders
+from .caption_tables import find_caption_tables, is_metadata_table
 from .captions import TrainingData
 from .image_folders import MIN_GOOD_RATING, OTHER_SPLITS, RATINGS, TRAIN
 from .images import IMAGE_EXTENSIONS
@@ -34,7 +34,7 @@ TABLE_FORMATS = {
 }
 PARQUET_REVISION = "refs/convert/parquet"  # the branch where the Hub keeps parquet files of datasets in other formats
 
-_SPLIT = re.compile(rf"(?:^|[-_.])({'|'.join((TRAIN, *OTHER_SPLITS))})(?:$|[-_.])")
+_SPLIT = re.compile(rf"(?:^|[-_.])({'|'.join((TRAIN, *OTHER_SPLITS))})(?:$|[-_.])", re.IGNORECASE)
 _HUB_ID = re.compile(r"([\w.-]+/[\w.-]+?)(?::([\w.-]+))?")  # owner/name, owner/name:split
 
 
@@ -88,7 +88,7 @@ def find_source(data: DataConfig, *, pairs: bool = False) -> DataSource:
     if isinstance(data, TrainingData) and data.files is not None:
         return DataSource("example images", partial(iter_reference_rows, data, set(data.files)), Path(data.path))
     with wrap_read_errors(data.path):
-        source = _detect_source(data.path, pairs)
+        source = _detect_source(data.path, pairs, data.columns.values())
 
     def rows() -> Iterator[DataRow]:
         row = None
@@ -112,18 +112,24 @@ def _with_target_image(row: DataRow) -> DataRow:
     return replace(row, outputs=(ImageCell(row, column),))
 
 
-def _from_files(description: str, files: Sequence[str | Path], table_folder: Path | None = None) -> DataSource:
-    return DataSource(description, lambda: chain.from_iterable(map(iter_file_rows, files)), table_folder=table_folder)
+def _from_files(
+    description: str, files: Sequence[str | Path], columns: Collection[str], table_folder: Path | None = None
+) -> DataSource:
+    def rows() -> Iterator[DataRow]:
+        for file in files:
+            yield from iter_file_rows(file, columns)
+
+    return DataSource(description, rows, table_folder=table_folder)
 
 
-def _detect_source(path: str, pairs: bool) -> DataSource:
+def _detect_source(path: str, pairs: bool, columns: Collection[str]) -> DataSource:
     if is_remote(path):
-        return _from_files(f"parquet files at {path}", _list_remote_files(path))
+        return _from_files(f"parquet files at {path}", _list_remote_files(path), columns)
     file = Path(path).expanduser()
     if file.is_dir():
-        return _find_in_folder(file, pairs)
+        return _find_in_folder(file, pairs, columns)
     if file.exists():
-        return _from_files(f"a {file.suffix or 'text'} file", [file])
+        return _from_files(f"a {file.suffix.lower() or 'text'} file", [file], columns)
     siblings = os.listdir(file.parent) if file.parent.is_dir() else []
     similar = get_close_matches(file.name, siblings, n=1)
     if similar:
@@ -133,41 +139,41 @@ def _detect_source(path: str, pairs: bool) -> DataSource:
     raise DataError(f"{truncate(path)}: there is no such file or folder; {advice}")
 
 
-def _find_in_folder(folder: Path, pairs: bool) -> DataSource:
+def _find_in_folder(folder: Path, pairs: bool, columns: Collection[str]) -> DataSource:
     tables = _group_tables(folder)
     if not tables:
-        return _find_images(folder, pairs)
+        return _find_images(folder, pairs, columns)
     if len(tables) > 1:
         names = [files[0].name for files in tables.values()]
         raise DataError(f"{folder} has both {names[0]} and {names[1]}; give the path of the one to use")
     description, files = tables.popitem()
-    if files[0].stem == "metadata":
-        return _from_files(description, files, table_folder=folder)
+    if is_metadata_table(files[0]):
+        return _from_files(description, files, columns, table_folder=folder)
     train_files, split_note = _select_train_split(files)
-    return _from_files(f"{len(train_files)} {description}{split_note}", train_files)
+    return _from_files(f"{len(train_files)} {description}{split_note}", train_files, columns)
 
 
 def _group_tables(folder: Path) -> dict[str, list[Path]]:
     """Group the tables in a folder by the description of their format, without sidecar files."""
     files = sorted(path for path in folder.iterdir() if path.is_file() and not image_folders.is_system_file(path.name))
-    shard_stems = {path.name.partition(".")[0] for path in files if path.suffix == ".tar"}
+    shard_stems = {path.name.partition(".")[0] for path in files if path.suffix.lower() == ".tar"}
     image_stems = {path.stem for path in files if path.suffix.lower() in IMAGE_EXTENSIONS}
 
     def is_sidecar(path: Path) -> bool:
-        if path.suffix == ".parquet":
+        if path.suffix.lower() == ".parquet":
             return path.stem in shard_stems  # img2dataset writes both
-        if path.suffix == ".arrow":
+        if path.suffix.lower() == ".arrow":
             return path.name.startswith("cache-")  # `datasets` caches results next to its data
-        if path.suffix == ".json":
+        if path.suffix.lower() == ".json":
             return path.stem in image_stems or not _SPLIT.search(path.stem)
         return False
 
     tables: dict[str, list[Path]] = {}
     for path in files:
-        if path.stem == "metadata" and path.suffix in READERS:
+        if is_metadata_table(path):
             tables[f"images with a {path.name}"] = [path]
-        elif path.suffix in TABLE_FORMATS and not is_sidecar(path):
-            tables.setdefault(TABLE_FORMATS[path.suffix], []).append(path)
+        elif path.suffix.lower() in TABLE_FORMATS and not is_sidecar(path):
+            tables.setdefault(TABLE_FORMATS[path.suffix.lower()], []).append(path)
     return tables
 
 
@@ -178,23 +184,23 @@ def _select_train_split(files: Sequence[Path]) -> tuple[Sequence[Path], str]:
         match = _SPLIT.search(path.stem)
         if match is None:
             return files, ""
-        files_by_split.setdefault(match[1], []).append(path)
+        files_by_split.setdefault(match[1].lower(), []).append(path)
     other_splits = sorted(files_by_split.keys() - {TRAIN})
     if TRAIN not in files_by_split or not other_splits:
         return files, ""
     return files_by_split[TRAIN], f" of the split train (not {', '.join(other_splits)})"
 
 
-def _find_images(folder: Path, pairs: bool) -> DataSource:
+def _find_images(folder: Path, pairs: bool, columns: Collection[str]) -> DataSource:
     """Detect the layout of a folder that has no tables at its top level."""
     train_folder, siblings = image_folders.find_train_folder(folder)
     if train_folder != folder:
-        source = _find_in_folder(train_folder, pairs)
+        source = _find_in_folder(train_folder, pairs, columns)
         note = f" (not {', '.join(siblings)})" if siblings else ""
         description = f"{source.description}, of the folder {train_folder.name}{note}"
         return replace(source, description=description, unused_folders=siblings)
     if any((folder / "data").glob("*.parquet")):  # a downloaded Hub dataset
-        return _find_in_folder(folder / "data", pairs)
+        return _find_in_folder(folder / "data", pairs, columns)
 
     rating_folders = image_folders.find_rating_folders(folder)
     if rating_folders:
@@ -205,6 +211,9 @@ def _find_images(folder: Path, pairs: bool) -> DataSource:
         rows = partial(image_folders.iter_rated_rows, rating_folders, only_good=not pairs)
         return DataSource(description, rows, folder)
 
+    if tables := find_caption_tables(folder):
+        names = truncate(", ".join(table.relative_to(folder).as_posix() for table in tables))
+        return _from_files(f"images with captions in {names}", tables, columns, table_folder=folder)
     class_folders = image_folders.has_class_folders(folder)
     captions = "the names of their folders as captions" if class_folders else "captions in text files or metadata"
     rows = partial(image_folders.iter_image_rows, folder, class_folders=class_folders)
@@ -216,7 +225,7 @@ def _find_images(folder: Path, pairs: bool) -> DataSource:
 
 def is_remote(path: str) -> bool:
     """Return True for a URI or the id of a Hub dataset. A local path takes precedence over an id."""
-    is_id = _HUB_ID.fullmatch(path) and not path.endswith(tuple(READERS)) and not Path(path).exists()
+    is_id = _HUB_ID.fullmatch(path) and not path.lower().endswith(tuple(READERS)) and not Path(path).exists()
     return "://" in path or bool(is_id)
 
 

@@ -18,11 +18,12 @@ from raftdiff.core.types import Prompt
 from raftdiff.data.conversations import has_answered_messages
 from raftdiff.data.image_folders import SkippedFiles, count_unlisted_images
 from raftdiff.data.images import Size, compute_cropped_fraction, decode_image, find_closest_bucket, read_image_size
-from raftdiff.data.preference_pairs import SCHEMAS, find_schema
+from raftdiff.data.preference_pairs import find_schema
 from raftdiff.data.prompts import load_prompts
-from raftdiff.data.rows import CAPTION_COLUMNS, IMAGE_COLUMNS, InvalidReason, LazyValue
+from raftdiff.data.rows import InvalidReason, LazyValue
 from raftdiff.data.sources import DataSource, find_source
-from raftdiff.data.user_data import count_images, load_texts
+from raftdiff.data.text_layouts import convert_example
+from raftdiff.data.user_data import count_images, list_unused_image_columns, load_texts
 from raftdiff.reporting.images import SampleView, embed_image
 
 MAX_PREVIEWS = 48
@@ -111,10 +112,11 @@ def inspect_data(data: DataConfig, buckets: Sequence[Size]) -> ImageSummary | Te
     source = find_source(data, pairs=True)
     first_row = next(source.rows())
     values = first_row.values
-    has_completions = "completion" in values or "chosen" in values
+    text_row = convert_example(first_row)
+    has_completions = "chosen" in values or "completion" in values or text_row.values.keys() >= {"prompt", "completion"}
     if has_completions and not _may_be_image(values.get("chosen")):
         return _inspect_texts(data, source, pairs="chosen" in values)
-    if has_answered_messages(first_row):
+    if has_answered_messages(text_row):
         return _inspect_texts(data, source, pairs=False)
     try:
         schema_name = find_schema(first_row).name
@@ -186,7 +188,7 @@ def _inspect_images(
         preference_schema=schema_name,
         invalid=statistics.invalid,
         sizes=_summarize_sizes(statistics.sizes, buckets),
-        unused_columns=_find_unused_columns(statistics.columns, data),
+        unused_columns=list_unused_image_columns(statistics.columns, data),
         skipped_files=source.count_skipped_files(),
         num_unlisted=num_unlisted,
     )
@@ -224,15 +226,6 @@ def _inspect_texts(data: DataConfig, source: DataSource, *, pairs: bool) -> Text
         word_counts=set(word_counts),
         previews=previews,
     )
-
-
-def _find_unused_columns(columns: Collection[str], data: DataConfig) -> list[str]:
-    """List the columns that no run uses. Those that end in `image` can be the inputs of an editing model."""
-    caption_column = next((name for name in CAPTION_COLUMNS if name in columns), "")
-    used = {caption_column, *IMAGE_COLUMNS, "target", *data.columns, *data.columns.values()}
-    for schema in SCHEMAS:
-        used.update(schema.columns)
-    return [name for name in columns if name not in used and not name.endswith("image")]
 
 
 def _summarize_sizes(size_counts: Counter[tuple[Size, ...]], buckets: Sequence[Size]) -> SizeSummary:

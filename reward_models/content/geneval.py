@@ -32,7 +32,7 @@ from raftdiff.reward_models import outputs
 from raftdiff.reward_models.encoders import load_clip_encoder
 from raftdiff.reward_models.encoders.sizes import list_encoder_sizes
 from raftdiff.reward_models.pretrained import describe_source, load_model, load_pretrained
-from raftdiff.reward_models.requirements import require
+from raftdiff.reward_models.requirements import get_column, require
 
 COLORS = ("red", "orange", "yellow", "green", "blue", "purple", "pink", "brown", "black", "white")
 COLOR_PROMPTS = ("a photo of a {color} {name}", "a photo of a {color}-colored {name}", "a photo of a {color} object")
@@ -58,7 +58,7 @@ ColorClassifier = Callable[[Sequence[torch.Tensor], str], list[str]]
 
 def _lists_objects(prompt: Prompt) -> bool:
     """Return whether a prompt has objects to look for. Raises DataError if they are malformed."""
-    if not prompt.metadata.get("include") and not prompt.metadata.get("exclude"):
+    if not get_column(prompt, "include") and not get_column(prompt, "exclude"):
         return False
     parse_requirements(prompt)
     return True
@@ -182,10 +182,9 @@ def parse_requirements(prompt: Prompt) -> tuple[list[Requirement], list[Requirem
         DataError: there are no requirements, or they are not in the benchmark's format.
     """
     where = f"the prompt {prompt.text[:40]!r}"
-    metadata = prompt.metadata
     try:
-        include = validate_type(metadata.get("include") or [], list[Requirement], where)
-        exclude = validate_type(metadata.get("exclude") or [], list[Requirement], where)
+        include = validate_type(get_column(prompt, "include") or [], list[Requirement], where)
+        exclude = validate_type(get_column(prompt, "exclude") or [], list[Requirement], where)
     except ConfigError as error:
         raise DataError(f"{error}; the format is that of GenEval's evaluation_metadata.jsonl") from None
     if not include and not exclude:

@@ -86,7 +86,7 @@ def test_each_answer_of_conversation_is_example(tmp_path):
         ({"prompt": [USER], "completion": [USER]}, "must end with"),
         ({"prompt": [USER, BLUE], "completion": [GREEN]}, "ends with an assistant"),
         ({"messages": [USER]}, "no answer"),
-        ({"messages": [{"from": "human", "value": "Hi"}]}, "`role` and `content`"),
+        ({"messages": [{"speaker": "human", "value": "Hi"}]}, "`role` and `content`"),
         ({"messages": [USER, BLUE | {"reasoning_content": "Hm."}]}, "reasoning_content"),
         ({"messages": [USER | {"content": [{"type": "image"}]}, BLUE]}, "only text"),
         ({"messages": [USER, BLUE], "tools": [{"type": "function"}]}, "`tools`"),

@@ -44,7 +44,7 @@ def test_published_formats_give_their_prompt_column(tmp_path, name, content, tex
         ("prompts.jsonl.bak", '{"prompt": "a cat"}\n'),
         ("rows.txt", '{"prompt": "a cat"}\n'),
         ("list.txt", '[\n"a cat"\n]\n'),
-        ("table", "Prompt\tCategory\na cat\tPets\n"),
+        ("table", "Prompt,Category\na cat,Pets\n"),
     ],
 )
 def test_other_formats_are_not_read_as_lines(tmp_path, name, content):

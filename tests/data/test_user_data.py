@@ -176,8 +176,8 @@ def test_unsupported_sources_are_rejected(tmp_path):
     assert "nothing: there is no such file or folder; give a folder with images" in get_error_message(
         tmp_path / "nothing"
     )
-    (tmp_path / "metadata.jsonl").write_bytes(b'{"file_name": "a.png", "text": "\xff"}')
-    assert "metadata.jsonl, line 1: the byte 0xff, which is not UTF-8" in get_error_message(tmp_path)
+    (tmp_path / "metadata.jsonl").write_bytes(b'{"file_name": "a.png", "text": "\x81"}')
+    assert "metadata.jsonl, line 1: the byte 0x81, which is not UTF-8" in get_error_message(tmp_path)
     (tmp_path / "x.parquet").write_bytes(b"no parquet")
     assert "x.parquet: cannot be read" in get_error_message(tmp_path / "x.parquet")
     pq.write_table(pa.table({"image": [None], "text": ["x"]}), tmp_path / "y.parquet")

@@ -19,6 +19,7 @@ from .models import GeneratedImage
 
 MAX_IMAGES = 2_000  # not counting favorites; the oldest are deleted first
 
+GALLERY_FORMAT = 1  # raise it with any change of the tables, and migrate the earlier ones
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS images (
     id TEXT PRIMARY KEY, drawn_at REAL NOT NULL, favorite INTEGER NOT NULL DEFAULT 0, prompt TEXT NOT NULL,
@@ -57,7 +58,7 @@ class Gallery:
     """
 
     def __init__(self, path: Path):
-        self._database = Database(path, SCHEMA, "images")
+        self._database = Database(path, SCHEMA, "images", format_number=GALLERY_FORMAT)
 
     def add(self, images: Iterable[tuple[str, ComparisonSettings, GeneratedImage]]) -> None:
         """Store images, and delete the oldest beyond `MAX_IMAGES`. An image that is already stored moves to the front.

@@ -23,7 +23,8 @@ from raftdiff.core.errors import ConfigError, short_repr
 from raftdiff.core.registry import model_path
 from raftdiff.core.reward import Reward
 from raftdiff.data.prompts import PromptSource, serialize_source
-from raftdiff.loop.folder.new_run_advice import check_run_format, explain_fixed_settings
+from raftdiff.loop.folder.migration import check_resumable
+from raftdiff.loop.folder.new_run_advice import explain_fixed_settings
 from raftdiff.loop.resume import discard_run
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.planning.memory import fit_memory
@@ -177,7 +178,7 @@ def align(
     }
     config = parse_config(from_arguments | settings, where="align()")
     if resume:
-        check_run_format(config.folder, has_user_objects=True)
+        check_resumable(config.folder)
         config = prepare_resume(config, allow_code=allow_code)
 
     restore = nullcontext() if pipeline is None else restore_pipeline(pipeline)

@@ -28,6 +28,7 @@ MAX_OPEN_PAIRS = 500  # pairs to keep without a vote; older ones are deleted
 
 UNKNOWN_PAIR_MESSAGE = "this pair is unknown or has expired; vote on the next one"
 
+VOTES_FORMAT = 1  # raise it with any change of the tables, and migrate the earlier ones
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS pairs (
     token TEXT PRIMARY KEY, issued REAL NOT NULL, base TEXT NOT NULL, prompt TEXT NOT NULL, settings TEXT NOT NULL,
@@ -114,7 +115,7 @@ class VoteStore:
     def __init__(self, path: Path, base: str):
         self.path = path
         self.base = base
-        self._database = Database(path, SCHEMA, "votes")
+        self._database = Database(path, SCHEMA, "votes", format_number=VOTES_FORMAT)
         self._cache: dict[tuple[str, str, str], Vote | None] = {}  # None for votes on other base models
 
     def issue(self, prompt: str, left: PairSide, right: PairSide, settings: Mapping[str, object]) -> Pair:

@@ -14,7 +14,7 @@ from raftdiff.app.workspace import Workspace
 from raftdiff.assembly.resolve import resolve
 from raftdiff.config.schema import AUTO
 from raftdiff.core.errors import ConfigError
-from raftdiff.loop.folder.new_run_advice import check_run_format
+from raftdiff.loop.folder.migration import check_resumable
 from raftdiff.reporting.charts import draw_charts
 from raftdiff.reporting.images import view_pair
 from raftdiff.reporting.previews import read_previews
@@ -170,7 +170,7 @@ class LoraTab:
         return self._render_summary(name, run), make_link("lora", run=name)
 
     def _check_can_improve(self, run: RunFolder) -> None:
-        check_run_format(run.path)
+        check_resumable(run.path)
         if run.rounds_done < run.config.rounds and not (run.config.minutes or self.queue.was_stopped(run.name)):
             raise ConfigError(f"{run.name} ended early, and would do so again; its log says why. Train a new LoRA")
 

@@ -37,7 +37,7 @@ from raftdiff.config.loading import dump_config
 from raftdiff.config.schema import RunConfig, check_folder_name
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.layout import RunPaths
-from raftdiff.loop.folder.new_run_advice import check_run_format
+from raftdiff.loop.folder.migration import check_resumable
 from raftdiff.reporting.display import PROGRESS_FILE_ENV
 from raftdiff.reporting.progress import Progress
 from raftdiff.runtime.processes.interrupts import STOP_FILE_ENV
@@ -175,14 +175,14 @@ class TrainingQueue:
 
         Raises:
             ConfigError: the run does not exist, or is already waiting or running.
-            ResumeError: it is from an earlier version.
+            ResumeError: it is from a version whose runs do not resume.
         """
         check_folder_name("name", name)
         if (status := self.get_status(name)) in ACTIVE_STATUSES:
             raise ConfigError(f"{name} is still {status}")
         if name not in self.list_runs() and not RunPaths(self.runs / name).has_run:
             raise ConfigError(f"there is no run {name!r} to resume")
-        check_run_format(self.runs / name)
+        check_resumable(self.runs / name)
         write_file(self.folder / name / "waiting", str(rounds or "").encode())
 
     def extend(self, name: str, rounds_done: int, num_rounds: int) -> None:

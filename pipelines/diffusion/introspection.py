@@ -34,9 +34,7 @@ def check_pipeline(pipeline: DiffusionPipeline) -> None:
 def reject_video_pipeline(pipeline_class: type) -> None:
     """Raise ConfigError if pipelines of this class generate videos."""
     if VIDEO_ARGUMENTS.intersection(inspect.signature(pipeline_class.__call__).parameters):
-        raise ConfigError(
-            f"{pipeline_class.__name__} generates videos, and support for them was removed; choose an image model"
-        )
+        raise ConfigError(f"{pipeline_class.__name__} generates videos, which are not supported; choose an image model")
 
 
 def _find_unsupported_reason(pipeline: DiffusionPipeline) -> str | None:

@@ -132,7 +132,7 @@ def _find_unsupported_reason(blocks: SequentialPipelineBlocks, loop: LoopSequent
     """Return what is wrong with the declared outputs, inputs or components of a workflow, or None."""
     if "images" not in blocks.intermediate_output_names:
         has_videos = "videos" in blocks.intermediate_output_names
-        return "generate videos, and support for them was removed" if has_videos else "return no images"
+        return "generate videos, which are not supported" if has_videos else "return no images"
     for name in SUPPLIED_INPUTS:
         if name not in blocks.input_names:
             return f"take no `{name}`"

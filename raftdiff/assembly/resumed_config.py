@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import logging
+from operator import attrgetter
 from pathlib import Path
 
 from raftdiff.config.loading import (
     diff_configs,
+    is_immutable,
     keep_default_rounds,
     load_checkpoint_config,
     load_given_config,
@@ -17,6 +19,7 @@ from raftdiff.config.recipes import ROUND_SETTINGS
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.loop.folder.initial_lora import restore_initial_lora
+from raftdiff.loop.folder.migration import is_recipe_setting
 
 from .resolve import resolve
 
@@ -50,6 +53,9 @@ def prepare_resume(config: RunConfig, *, allow_code: bool = False) -> RunConfig:
     derived = _filter_reproducible(previous, chosen - set(ROUND_SETTINGS), allow_code)
     edits = diff_configs(previous, config)
     config = reopen_settings(config, derived - edits.keys())
+    # Another version has chosen these. They are open if the settings come from `align`, and not from config.yaml.
+    kept = {key for key in chosen - derived if is_immutable(key) and not is_recipe_setting(key)}
+    config = fill_open_settings(config, {key: attrgetter(key)(previous) for key in kept})
     if "training.steps" in chosen:  # a recipe that divides its steps among the rounds would shorten further ones
         config = fill_open_settings(config, {"training.steps": previous.training.steps})
 

@@ -6,7 +6,7 @@ Nothing large is imported here, so `--help` and usage errors are fast.
 from __future__ import annotations
 
 import math
-from argparse import SUPPRESS, ArgumentParser, ArgumentTypeError, BooleanOptionalAction
+from argparse import ArgumentParser, ArgumentTypeError, BooleanOptionalAction
 from os.path import expanduser
 from pathlib import Path
 from typing import get_args
@@ -348,7 +348,6 @@ def add_sample_options(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--best-of", type=int, metavar="N", help="generate N candidates for each sample, and keep the best by --reward"
     )
-    parser.add_argument("--pruning", nargs="+", help=SUPPRESS)  # only to say what replaces it
     add_rewards(parser)
     add_allow_code(parser)
     parser.add_argument("--output", type=local_path, help="folder to write to (default: images or texts)")

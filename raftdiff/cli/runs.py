@@ -22,7 +22,8 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
-from raftdiff.loop.folder.new_run_advice import check_run_format, explain_fixed_settings
+from raftdiff.loop.folder.migration import check_resumable, migrate_config
+from raftdiff.loop.folder.new_run_advice import explain_fixed_settings
 from raftdiff.loop.resume import check_unused
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.planning.memory import fit_memory
@@ -58,8 +59,8 @@ def train(args: Namespace, console: Console) -> None:
 def resume(args: Namespace, console: Console) -> None:
     """Resume a run from its folder or its remote copy."""
     folder = download_run(args.folder, args.output) if "://" in args.folder else resolve_run_folder(args.folder)
-    check_run_format(folder)
-    config = read_run_config(folder)
+    check_resumable(folder)
+    config = migrate_config(read_run_config(folder))
     if args.rounds is not None:
         rounds = validate_settings(RunConfig, {"rounds": args.rounds}, where="command line").rounds
         config = config.model_copy(update={"rounds": rounds})

@@ -135,8 +135,6 @@ def _find_lora(args: Namespace, saved: SavedRun | None) -> Path | None:
 
 
 def _check_best_of_options(args: Namespace) -> None:
-    if args.pruning:
-        raise ConfigError("--pruning was removed: search with fewer --steps, then sample the best with --first-seed")
     if args.best_of is not None:
         check_num_candidates(args.best_of)
         if not args.reward:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from importlib import resources
 from operator import attrgetter
@@ -19,6 +19,7 @@ from raftdiff.core.fields import BaseConfig
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.core.suggestions import find_closest_name, suggest_name
 
+from .formats import MIN_RESUMABLE_FORMAT, RUN_FORMAT, migrate_settings, pop_format
 from .open_settings import close_triggers, fill_open_settings
 from .recipes import ROUND_SETTINGS, fill_rounds
 from .schema import AUTO, RunConfig, ServerConfig, get_field_modality
@@ -28,24 +29,6 @@ logger = logging.getLogger(__name__)
 
 PRESETS_DIR = resources.files("raftdiff") / "presets"
 MAX_REPORTED_ERRORS = 20  # in one message
-RUN_FORMAT = 4
-"""The `format` in the config.yaml and given.yaml of a run. Runs of earlier formats open, but do not resume.
-
-Raise it if the recipe, the evaluation or the files of a run change their meaning, or if a setting is removed whose
-default is not null."""
-REMOVED_SETTINGS = {
-    "prompts.writer": "write the prompts before the run, and give their file as prompts.source",
-    "rewards.0.frames": "video models are no longer supported",
-    "evaluation.held_out_rewards.0.frames": "video models are no longer supported",
-    "sampling.draft": "sampling.rollout_steps makes training images cheaper",
-    "sampling.trajectory_steps": "it is now called sampling.rollout_steps",
-    "evaluation.on_reward_hacking": "a run always warns, and evaluation.early_stopping decides whether it stops early",
-    "evaluation.plateau_rounds": "evaluation.early_stopping stops a run whose reward gives no signal",
-    "evaluation.lpips": "`diversity: true` on a clip reward measures diversity with its embeddings",
-    "algorithm.options.norm_weight": "reference_weight keeps the model near its base",
-    "algorithm.options.anchor_below": "reference_weight keeps the model near its base",
-}
-"""What replaces each, for messages. They are ignored in the files of earlier runs, and in others if they are null."""
 
 _ConfigT = TypeVar("_ConfigT", bound=BaseConfig)
 
@@ -64,10 +47,9 @@ def load_config(path: Path | str) -> RunConfig:
             known name.
     """
     values = _read_mapping(path)
-    is_saved = "format" in values or Path(path).name == RELATIVE_PATHS.given_config.name
-    is_of_earlier_run = is_saved and _pop_format(values, path) < RUN_FORMAT
-    for key in _drop_removed_settings(values, only_null=not is_of_earlier_run):  # `show-config` writes every setting
-        logger.warning("%s: ignoring %s (it was removed: %s)", path, key, REMOVED_SETTINGS[key])
+    if "format" in values or Path(path).name == RELATIVE_PATHS.given_config.name:
+        for dropped in migrate_settings(values, pop_format(values, path)).values():
+            logger.warning("%s is from an earlier version: ignoring %s", path, dropped)
     return parse_config(values, where=str(path))
 
 
@@ -84,14 +66,12 @@ def load_saved_config(path: Path) -> RunConfig:
         ConfigError: as in `load_config`, or the run is too old or from a later version.
     """
     values = _read_mapping(path)
-    if _pop_format(values, path) == RUN_FORMAT:
-        _drop_removed_settings(values, only_null=True)
+    number = pop_format(values, path)
+    migrate_settings(values, number)
+    if number >= MIN_RESUMABLE_FORMAT:
         return fill_rounds(parse_config(values, where=str(path)))
     match values:
-        case {"training": {"target_drift": _}, "evaluation": dict(evaluation)}:  # saved since 0.4.0
-            _drop_removed_settings(values)
-            if evaluation.get("min_diversity") is None:  # null is no longer valid
-                evaluation.pop("min_diversity", None)
+        case {"training": {"target_drift": _}}:  # saved since 0.4.0
             return fill_rounds(close_triggers(parse_config(values, where=str(path))))
     raise ConfigError(
         f"{path} is from raftdiff 0.3.0 or earlier, whose runs this version cannot open. Its LoRA files still load: "
@@ -112,7 +92,7 @@ def load_given_config(paths: RunPaths) -> RunConfig:
     if not path.is_file():
         return load_saved_config(paths.config)
     values = _read_mapping(path)
-    _drop_removed_settings(values, only_null=_pop_format(values, path) == RUN_FORMAT)
+    migrate_settings(values, pop_format(values, path))
     return parse_config(values, where=str(path))
 
 
@@ -142,59 +122,24 @@ def keep_default_rounds(config: RunConfig) -> RunConfig:
     return config
 
 
-def has_earlier_format(paths: RunPaths) -> bool:
-    """Return whether a folder has a run of a format before `RUN_FORMAT`. False if its config.yaml cannot be read."""
+def has_earlier_format(paths: RunPaths, *, than: int = RUN_FORMAT) -> bool:
+    """Return whether a run or a checkpoint has an earlier format. False if its config.yaml cannot be read."""
     with suppress(ConfigError):
         values = _read_mapping(paths.config) if paths.has_run else {}
-        return "training" in values and _pop_format(values, paths.config) < RUN_FORMAT
+        return "training" in values and pop_format(values, paths.config) < than
     return False
 
 
-def _pop_format(values: dict[str, Any], path: Path | str) -> int:
-    """Remove and return the format number, or 0 if there is none. Raises ConfigError if it is unknown."""
-    number = values.pop("format", 0)
-    if number not in range(RUN_FORMAT + 1):
-        raise ConfigError(
-            f"{path} has format {short_repr(number)}, and this version reads up to {RUN_FORMAT}; upgrade raftdiff"
-        )
-    return int(number)
-
-
-def _drop_removed_settings(values: dict[str, Any], *, only_null: bool = False) -> list[str]:
-    """Remove the `REMOVED_SETTINGS` in place, and return the keys of those that were set."""
-    algorithm = values.get("algorithm")
-    is_plugin = isinstance(algorithm, dict) and ":" in str(algorithm.get("name"))
-    dropped = []
-    for key in REMOVED_SETTINGS:
-        if is_plugin and key.startswith("algorithm.options."):  # it may use the same name
-            continue
-        *section_names, name = key.split(".")
-        for section in _find_sections(values, section_names):
-            if only_null and section.get(name) is not None:
-                continue
-            if section.pop(name, None):
-                dropped.append(key)
-    return dropped
-
-
-def _find_sections(values: object, names: Sequence[str]) -> Iterator[dict[str, Any]]:
-    """Yield the mappings at a path of keys, in which "0" stands for every item of a list."""
-    if isinstance(values, dict) and not names:
-        yield values
-    elif isinstance(values, dict):
-        yield from _find_sections(values.get(names[0]), names[1:])
-    elif isinstance(values, list) and names and names[0] == "0":
-        for item in values:
-            yield from _find_sections(item, names[1:])
+def list_dropped_settings(path: Path) -> dict[str, str]:
+    """Describe the values that are ignored in a run's config.yaml or given.yaml. See `migrate_settings`."""
+    values = _read_mapping(path)
+    return migrate_settings(values, pop_format(values, path))
 
 
 def _read_mapping(path: Path | str) -> dict[str, Any]:
     values = read_yaml(path, if_missing="`raftdiff show-config --preset demo > run.yaml` writes one")
     if not isinstance(values, dict):
         raise ConfigError(f"{path}: expected a mapping of settings, found {type(values).__name__}")
-    match values:
-        case {"model": {"modality": "text"}, "sampling": {"num_inference_steps": 25}}:
-            del values["sampling"]["num_inference_steps"]  # the default until 0.6.0, which wrote it for texts too
     return values
 
 
@@ -264,9 +209,6 @@ def suggest_keys(schema: type[BaseConfig], key: str, format_key: Callable[[str],
     Returns:
         A suffix for an error message, or "" if no key is similar.
     """
-    for removed_key, remedy in REMOVED_SETTINGS.items():
-        if f"{normalize_list_indices(key)}.".startswith(f"{removed_key}."):  # also the keys of a removed section
-            return f" (it was removed: {remedy})"
     section, dot, name = normalize_list_indices(key).rpartition(".")
     prefix = section + dot
     # Both map a dotted key to its last name.

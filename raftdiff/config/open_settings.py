@@ -19,18 +19,19 @@ def fill_open_settings(config: RunConfig, values: Mapping[str, object]) -> RunCo
     """Give each open setting its value in `values`, by dotted key, unless it does not apply to the run."""
     skipped_keys = _find_overruled_settings(config) | find_inapplicable_settings(config).keys()
     for key, value in values.items():
-        if key not in skipped_keys and _is_open(config, key):
+        if key not in skipped_keys and is_open(config, key):
             config = _replace_setting(config, key, value)
     return config
 
 
-def _is_open(section: BaseConfig, key: str) -> bool:
+def is_open(section: BaseConfig, key: str) -> bool:
+    """Return whether a configuration leaves the setting with this dotted key open."""
     name, _, inner_key = key.partition(".")
     value = getattr(section, name)
     if isinstance(value, dict):  # the options of the algorithm
         return inner_key not in value
     if inner_key:
-        return _is_open(value, inner_key)
+        return is_open(value, inner_key)
     # Where the default is `auto`, None is a choice, as in `per_round: null` for all prompts.
     return value in (None, "auto") and value == type(section).model_fields[name].default
 

@@ -159,16 +159,12 @@ class Registry:
         kind: what error messages call the plugins, such as "reward".
         targets: the "module:Class" of each built-in plugin, by name.
         entry_point_group: the group in which other packages register plugins. They cannot replace built-in ones.
-        removed: for each plugin that an earlier version had, what to use instead.
     """
 
-    def __init__(
-        self, kind: str, targets: Mapping[str, str], *, entry_point_group: str, removed: Mapping[str, str] | None = None
-    ) -> None:
+    def __init__(self, kind: str, targets: Mapping[str, str], *, entry_point_group: str) -> None:
         self._kind = kind
         self._targets = dict(targets)
         self._entry_point_group = entry_point_group
-        self._removed = removed or {}
 
     def names(self) -> list[str]:
         """Return the sorted names of all plugins, built in or from other packages."""
@@ -204,8 +200,6 @@ class Registry:
         if name in self._targets:  # avoids reading the entry points of all installed packages
             return self._import(name, self._targets[name])
         targets = self._find_all_targets()
-        if name not in targets and name in self._removed:
-            raise ConfigError(f"the {self._kind} {name!r} was removed: {self._removed[name]}")
         if name not in targets and name.endswith(".py"):
             raise ConfigError(f"{self._kind} {name!r}: add the name of what to take from the file, as in {name}:NAME")
         if name not in targets:
@@ -355,7 +349,6 @@ REWARDS = Registry(
         "shapes-translation": "raftdiff.shapes.rewards:ShapesTranslationReward",
     },
     entry_point_group="raftdiff.rewards",
-    removed={"generated-image": "generate and score the images in a reward function of your own (docs/extending.md)"},
 )
 ALGORITHMS = Registry(
     "algorithm",
@@ -370,7 +363,6 @@ ALGORITHMS = Registry(
         "reward-gradient": "raftdiff.algorithms.reward_gradient:RewardGradient",
     },
     entry_point_group="raftdiff.algorithms",
-    removed={"ram": "use nft, or raft", "rwr": "use raft"},
 )
 ALGORITHM_ALIASES = dict.fromkeys(("grpo", "flow-grpo", "ddpo"), "policy-gradient")
 """Names from papers, each mapped to the registered algorithm that implements the paper with its default options."""

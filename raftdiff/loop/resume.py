@@ -4,15 +4,30 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from raftdiff.config.loading import diff_configs, dump_saved_config, is_immutable, load_saved_config
-from raftdiff.config.open_settings import fill_open_settings, list_default_options
+from raftdiff.config.loading import (
+    diff_configs,
+    dump_saved_config,
+    has_earlier_format,
+    is_immutable,
+    load_given_config,
+    load_saved_config,
+)
+from raftdiff.config.open_settings import fill_open_settings, is_open, list_default_options
 from raftdiff.config.paths import differs_only_in_paths, list_working_directories, make_paths_absolute
 from raftdiff.config.run_commands import format_resume
-from raftdiff.core.errors import ChangedRunError, OutageError, PeerError, ResumeError, StorageError, mask_passwords
+from raftdiff.core.errors import (
+    ChangedRunError,
+    ConfigError,
+    OutageError,
+    PeerError,
+    ResumeError,
+    StorageError,
+    mask_passwords,
+)
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward_history import RewardHistory
 from raftdiff.core.types import StageCost
@@ -43,6 +58,7 @@ from .folder.fingerprints import (
 )
 from .folder.initial_lora import keep_initial_lora
 from .folder.kept_samples import discard_old_samples
+from .folder.migration import is_recipe_setting
 from .run import Run
 from .trial import probe_servers, run_trial_step
 
@@ -283,8 +299,9 @@ def _check_settings(run: Run, checkpoint: Checkpoint | None) -> None:
     """Log the settings that have changed, and raise ResumeError if one of them is immutable."""
     folder = run.config.folder
     # The file in the run folder may have been edited; that of the checkpoint has the settings it was made with.
-    original_path = RunPaths(checkpoint.folder if checkpoint else folder).config
-    differences = _diff_settings(run, original_path)
+    original_paths = RunPaths(checkpoint.folder if checkpoint else folder)
+    is_migrated = has_earlier_format(original_paths)
+    differences = _diff_settings(run, original_paths.config)
     if checkpoint and run.config.rounds < checkpoint.round:
         raise ResumeError(f"{folder} has finished {checkpoint.round} rounds: resume it with at least as many --rounds")
 
@@ -294,11 +311,31 @@ def _check_settings(run: Run, checkpoint: Checkpoint | None) -> None:
         allowed.add("algorithm.options.keep")  # it counts among these samples
     if run.config.evaluation.other_prompts == []:
         allowed.add("evaluation.other_prompts")  # so that a run can finish if a reward cannot take them
-    forbidden = [change for key, change in changes.items() if is_immutable(key) and key not in allowed]
-    if forbidden:
-        raise ChangedRunError(f"{folder} was started with different settings ({'; '.join(forbidden)}): restore them")
+    if is_migrated:
+        allowed |= {key for key in changes if is_recipe_setting(key)}
+    if forbidden := [key for key in changes if is_immutable(key) and key not in allowed]:
+        named = "; ".join(changes[key] for key in _list_causes(run, forbidden, changes.keys()))
+        raise ChangedRunError(f"{folder} was started with different settings ({named}): restore them")
+    if is_migrated:
+        run.display.log(
+            f"{folder} is from an earlier version: it keeps its rounds and scores, and continues from its LoRA with "
+            "the present recipe and a new optimizer"
+        )
     for change in changes.values():
         run.display.log(mask_passwords(f"resuming with {change}"))
+
+
+def _list_causes(run: Run, forbidden: list[str], changed: Iterable[str]) -> list[str]:
+    """Return the changed settings that an error names: those that the user gave, and not those that follow them."""
+    try:
+        first_given = load_given_config(run.config.paths)
+    except ConfigError:  # `prepare_resume` has reported that
+        return forbidden
+    derived = diff_configs(run.given_config or run.config, run.config).keys()
+    given = [key for key in changed if key not in derived or not is_open(first_given, key)]
+    # A setting that may change, such as the learning rate, can decide one that may not, such as the optimizer.
+    recipe_inputs = [key for key in given if key.startswith(("sampling.", "training."))]
+    return [key for key in forbidden if key in given] or recipe_inputs or forbidden
 
 
 def _diff_settings(run: Run, original_path: Path) -> dict[str, tuple[object, object]]:
@@ -317,6 +354,8 @@ def _get_reason_to_repeat_round(run: Run, context: Context, checkpoint: Checkpoi
 
     It must if it needs samples from the model before the round, which is no longer available.
     """
+    if has_earlier_format(RunPaths(checkpoint.folder)):
+        return "an earlier version has begun it"
     if "sampling.samples_per_prompt" in _diff_settings(run, RunPaths(checkpoint.folder).config):
         return "sampling.samples_per_prompt has changed"
     if checkpoint.round == run.config.rounds and checkpoint.round not in run.checkpoints.list_rounds():
@@ -409,11 +448,14 @@ def _discard_later_samples(run: Run, store: SampleStore, checkpoint: Checkpoint 
     """Discard the samples and evaluations of the rounds after a checkpoint, or after the base model.
 
     The training samples up to the next checkpoint stay, because training on them again leads to the same models. With
-    other settings it may not, so only those of the next round stay.
+    other settings or another version it may not, so only those of the next round stay.
     """
     round = checkpoint.round if checkpoint else 0
-    is_unchanged = checkpoint is not None and not _diff_settings(run, RunPaths(checkpoint.folder).config)
-    num_kept_rounds = count_rounds_per_checkpoint(run.config, run.algorithm) if is_unchanged else 1
+    num_kept_rounds = 1
+    if checkpoint is not None:
+        saved = RunPaths(checkpoint.folder)
+        if not has_earlier_format(saved) and not _diff_settings(run, saved.config):
+            num_kept_rounds = count_rounds_per_checkpoint(run.config, run.algorithm)
     _discard_rounds_after(store, round + num_kept_rounds)
     _discard_rounds_after(SampleStore(store.paths.without_trigger), round)
     _discard_rounds_after(SampleStore(store.paths.previews), round)

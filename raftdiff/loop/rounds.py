@@ -20,7 +20,8 @@ from raftdiff.storage.metrics import read_metrics
 from .evaluation.interim import evaluate_base
 from .evaluation_schedule import complete_last_report, evaluate_if_due
 from .folder import publishing
-from .folder.new_run_advice import check_run_format, explain_new_run
+from .folder.migration import check_resumable
+from .folder.new_run_advice import explain_new_run
 from .previews import draw_previews
 from .prompt_encoding import encode_prompts_ahead
 from .resume import back_up_run, explain_how_to_resume, start_or_resume
@@ -56,7 +57,7 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
         OutageError: the object store of `remote_uri` stayed unreachable.
         PeerError: another process of the run has exited or cannot be reached.
     """
-    check_run_format(run.config.folder, has_user_objects=run.has_user_objects)  # before the lock is written
+    check_resumable(run.config.folder)  # before the lock is written
     with explain_how_to_resume(run), open_run(run) as context:
         with explain_new_run(run):
             first_step = start_or_resume(run, context, resume=resume)

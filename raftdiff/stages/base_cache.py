@@ -11,7 +11,7 @@ import json
 from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager
 
-from raftdiff.config.loading import RUN_FORMAT
+from raftdiff.config.formats import RUN_FORMAT
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.policy import Policy
 from raftdiff.core.types import Sample

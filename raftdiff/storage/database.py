@@ -20,19 +20,27 @@ class Database:
         path: the file. It is created if it does not exist.
         schema: statements that create its tables, if they do not exist.
         content: what it stores, for the error message, such as "votes".
+        format_number: that of the tables, which is saved as SQLite's `user_version`. Files without one have format 1.
 
     Raises:
-        StorageError: the file cannot be opened or created.
+        StorageError: the file cannot be opened or created, or has a later format.
     """
 
-    def __init__(self, path: Path, schema: str, content: str):
+    def __init__(self, path: Path, schema: str, content: str, *, format_number: int = 1):
         self.path = path
         self._content = content
         with wrap_os_errors(path):
             make_folder(path.parent)
         with self.transaction() as connection:
+            (saved_number,) = connection.execute("PRAGMA user_version").fetchone()
+            if saved_number > format_number:
+                raise StorageError(
+                    f"{path} has format {saved_number}, and this version reads up to {format_number}; upgrade raftdiff"
+                )
             connection.execute("PRAGMA journal_mode = WAL")
             connection.executescript(schema)
+            if not saved_number:
+                connection.execute(f"PRAGMA user_version = {format_number}")
 
     @contextmanager
     def transaction(self) -> Iterator[sqlite3.Connection]:

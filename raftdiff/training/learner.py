@@ -12,13 +12,11 @@ from typing import Any
 
 import torch
 from accelerate import Accelerator
-from safetensors import SafetensorError, safe_open
-from safetensors.torch import load_file
 
 from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.errors import ConfigError, WeightsError
+from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import ImagePolicy, Policy, TextPolicy
 from raftdiff.core.reward_history import RewardHistory
 from raftdiff.core.types import Example, Group, Phase, Sample
@@ -26,7 +24,7 @@ from raftdiff.functional.selection import find_tied_prompts
 from raftdiff.runtime.devices.batches import AdaptiveBatcher
 from raftdiff.runtime.devices.torch_state import default_torch_state
 from raftdiff.runtime.processes.distributed import all_reduce_mean
-from raftdiff.storage.safetensors_files import publish_safetensors, write_safetensors
+from raftdiff.storage.learner_states import read_learner_state, write_learner_state
 
 from .drift import DriftProbe, choose_probe_samples, make_probe, make_probe_batcher
 from .natural_gradient import NaturalGradientTrainer
@@ -295,13 +293,19 @@ class Learner:
         """Restore the policy's adapter and the rest of the training state.
 
         Args:
-            state: what `state` returned.
+            state: what `state` returned. With only its `adapter` and the counter `round`, all else starts anew.
 
         Raises:
             WeightsError: the adapter does not fit the policy, or EMA is enabled and the state has no EMA weights.
         """
         self._check_outside_ema()
-        self.trainer.load_state(state)
+        if "optimizer" in state:
+            self.trainer.load_state(state)
+        else:
+            self.policy.load_adapter(state["adapter"])
+            self.trainer = type(self.trainer)(
+                self.policy, self.algorithm, self._config, seed=self._seed, accelerator=self._accelerator
+            )
         self.round = int(state["counters"]["round"])
         self._step_size.load_state(read_counters(state["counters"], "step_size."))
         self._probe = None
@@ -312,53 +316,27 @@ class Learner:
         Raises:
             StorageError: the file cannot be written.
         """
-        tensors = {f"{part}/{name}": value for part, values in self.state().items() for name, value in values.items()}
+        state = self.state()
         if self._accelerator.is_main_process:
-            with publish_safetensors(Path(path)) as staged:
-                write_safetensors(staged, tensors, {"format": "pt"} | self._describe_state())
+            write_learner_state(Path(path), state, self._describe_state())
         self._accelerator.wait_for_everyone()
 
     def load(self, path: str | Path) -> None:
         """Continue from a file of `save`, with the results of an uninterrupted loop.
 
+        From a file of an earlier version, training continues with its LoRA and its round, and a new optimizer.
+
         Raises:
             WeightsError: `save` did not write the file, or did so for another model, adapter or optimizer.
         """
-        self._check_saved_state(Path(path))
-        state: dict[str, dict[str, torch.Tensor]] = {"optimizer": {}}  # which AdamW leaves empty before its first step
-        for key, tensor in load_file(path, backend="pread").items():  # Windows cannot replace a file that is mapped
-            part, _, name = key.partition("/")
-            state.setdefault(part, {})[name] = tensor
-        self.load_state(state)
+        self.load_state(read_learner_state(Path(path), self._describe_state()))
 
     def _describe_state(self) -> dict[str, str]:
         """Return what the meaning of a state depends on, beyond the names and shapes of its tensors."""
         return {
             "base model": self.policy.fingerprint(),
+            "adapter.rank": str(self._adapter.rank),
             "adapter.alpha": str(self._adapter.alpha),
             "adapter.rank_stabilized": str(self._adapter.rank_stabilized),
             "training.optimizer": str(self._config.optimizer),
         }
-
-    def _check_saved_state(self, path: Path) -> None:
-        advice = "to train an exported LoRA further, give it as adapter.init_from"
-        try:
-            with safe_open(path, framework="pt") as file:
-                saved = file.metadata() or {}
-                is_lora = any("lora" in key.lower() for key in file.keys())  # noqa: SIM118
-        except (OSError, SafetensorError) as error:
-            reason = "is a folder" if path.is_dir() else f"cannot be read ({error})"
-            raise WeightsError(
-                f"{path} {reason}, and `Learner.load` takes a file of `Learner.save`; {advice}"
-            ) from None
-        expected = self._describe_state()
-        if not expected.keys() <= saved.keys():
-            content = "an exported LoRA, without a training state" if is_lora else "no file of `Learner.save`"
-            raise WeightsError(f"{path} is {content}; {advice}")
-        differences = [
-            f"{name} is {saved[name]} in the file and {value} here"
-            for name, value in expected.items()
-            if saved[name] != value
-        ]
-        if differences:
-            raise WeightsError(f"{path} was saved with other settings: {'; '.join(differences)}")

@@ -12,6 +12,7 @@ from raftdiff.assembly.build import build
 from raftdiff.assembly.devices import get_default_device
 from raftdiff.assembly.prompts import build_prompts
 from raftdiff.assembly.rewards import assign_reward_names, list_weighted_rewards
+from raftdiff.config.formats import MIN_RESUMABLE_FORMAT
 from raftdiff.config.loading import has_earlier_format, validate_settings
 from raftdiff.config.overrides import GENERATION_SETTINGS, override_config
 from raftdiff.config.paths import expand_path
@@ -369,13 +370,13 @@ def _find_lora(saved: SavedRun, round: int) -> Path:
 
 
 def _list_earlier_targets(saved: SavedRun, round: int) -> list[str] | None:
-    """Return the denoiser's trained layers if the run is of an earlier version, where `all` and `linear` had more."""
+    """Return the denoiser's trained layers if the run is of 0.6.0 or earlier, where `all` and `linear` had more."""
     from raftdiff.pipelines.lora.files import find_lora_file, read_shapes
     from raftdiff.pipelines.lora.names import PEFT_PREFIX, list_layer_names
 
     config = saved.config
     has_lora_of_images = config.model.modality == "image" and config.adapter.method != "full"
-    if not has_lora_of_images or not has_earlier_format(config.paths):
+    if not has_lora_of_images or not has_earlier_format(config.paths, than=MIN_RESUMABLE_FORMAT):
         return None
     layers = list_layer_names(read_shapes(find_lora_file(_find_lora(saved, round))))
     prefixes = ("unet.", "transformer.", PEFT_PREFIX)

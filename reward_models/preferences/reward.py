@@ -17,7 +17,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 
 from raftdiff.config.schema import Dtype, PositiveInt
-from raftdiff.core.errors import ConfigError, WeightsError
+from raftdiff.core.errors import ConfigError, WeightsError, short_repr
 from raftdiff.core.reward import DifferentiableReward, ModelSize
 from raftdiff.core.types import Json, Modality, Sample
 from raftdiff.reward_models.encoders import load_clip_encoder, load_image_encoder
@@ -27,6 +27,7 @@ from raftdiff.reward_models.text.reward_model import RewardModel
 from raftdiff.storage.manifests import check_manifest, read_meta
 from raftdiff.storage.sample_shards import read_tensors
 
+PREFERENCE_FORMAT = 1  # the `format` in the manifest of a model, which is 1 if it has none
 HEAD_FILE = "head.safetensors"
 VOTE_ENCODER = "facebook/dinov2-small"
 ScoreFn = Callable[[Sequence[Sample]], torch.Tensor]
@@ -219,7 +220,7 @@ def read_preference_meta(folder: Path) -> dict[str, Json]:
     """Verify the files of a preference model and read its metadata.
 
     Raises:
-        WeightsError: the folder has no preference model, or the model is corrupt.
+        WeightsError: the folder has no preference model, or the model is corrupt or has a later format.
     """
     try:
         check_manifest(folder)
@@ -230,6 +231,11 @@ def read_preference_meta(folder: Path) -> dict[str, Json]:
     meta = read_meta(folder)
     if "principle" not in meta or "scale" not in meta:
         raise WeightsError(f"{folder} is not a preference model: its manifest names no principle")
+    if meta.get("format", 1) not in range(1, PREFERENCE_FORMAT + 1):
+        raise WeightsError(
+            f"{folder} has format {short_repr(meta['format'])}, and this version reads up to {PREFERENCE_FORMAT}; "
+            "upgrade raftdiff"
+        )
     return meta
 
 

@@ -29,7 +29,7 @@ from raftdiff.runtime.devices.batches import AdaptiveBatcher
 from raftdiff.storage.manifests import publish_folder
 
 from .config import PreferenceTrainingConfig
-from .reward import HEAD_FILE, PreferenceHead, ScoreFn, compute_features
+from .reward import HEAD_FILE, PREFERENCE_FORMAT, PreferenceHead, ScoreFn, compute_features
 
 OPENAI_CLIP: dict[str, Json] = {"model": "ViT-L-14-quickgelu", "pretrained": "openai"}
 DEFAULT_CONFIG = PreferenceTrainingConfig()
@@ -100,6 +100,7 @@ def train_preference_model(
         mean_score = model.score(_list_unique_samples(train)).mean().item()
     accuracy = pairwise_accuracy(difference_N, [pair.winner.prompt.id for pair in held_out])
     meta = model.meta | {
+        "format": PREFERENCE_FORMAT,
         "principle": principle.model_dump(),
         "scale": fit_calibration(difference_N),  # converts differences of raw scores to log-odds
         "mean": mean_score,

@@ -18,7 +18,7 @@ from raftdiff.functional.preferences import fit_linear_preference
 from raftdiff.principles import Principle
 from raftdiff.storage.manifests import publish_folder
 
-from .reward import HEAD_FILE, PreferenceHead, read_preference_meta
+from .reward import HEAD_FILE, PREFERENCE_FORMAT, PreferenceHead, read_preference_meta
 
 PRINCIPLE = Principle(name="votes", modality="image", direction="more", wording="what the voters prefer")
 MIN_VOTES = 50  # the fewest that were measured
@@ -50,6 +50,7 @@ def train_vote_model(
     weight_D, accuracy = fit_linear_preference((feature_MD.double() / head.deviation).numpy(), pairs)
     head.output.weight.copy_(torch.from_numpy(weight_D))
     meta = meta | {
+        "format": PREFERENCE_FORMAT,
         "principle": PRINCIPLE.model_dump(),
         "scale": LOG_ODDS_SCALE,
         "mean": 0.0,  # the features are centered

@@ -31,7 +31,8 @@ from raftdiff.app.tabs.lora import LoraTab
 from raftdiff.app.training.votes import save_blind_test
 from raftdiff.app.workspace import Workspace
 from raftdiff.assembly.build import build
-from raftdiff.config.loading import RUN_FORMAT, dump_saved_config
+from raftdiff.config.formats import RUN_FORMAT
+from raftdiff.config.loading import dump_saved_config
 from raftdiff.config.schema import ModelConfig, ReferencesConfig, RewardConfig
 from raftdiff.core.errors import ConfigError, ResumeError, ScoringError, WeightsError
 from raftdiff.core.types import Prompt

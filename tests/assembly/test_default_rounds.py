@@ -120,6 +120,7 @@ def test_text_run_that_saved_the_earlier_denoising_steps_opens(tmp_path):
     config = resolve(RunConfig(model={"modality": "text"}))
     values = yaml.safe_load(dump_saved_config(config))
     values["sampling"]["num_inference_steps"] = 25
+    values["format"] = 2
     path = tmp_path / "config.yaml"
     path.write_text(yaml.safe_dump(values))
     assert load_saved_config(path) == config

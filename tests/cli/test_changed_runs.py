@@ -138,6 +138,8 @@ def test_run_keeps_the_defaults_of_the_version_that_started_it(write_run_config,
     monkeypatch.setitem(DEFAULTS, "adapter.rank", 3)
     saved = load_config(folder / "config.yaml")
     assert resolve(prepare_resume(saved)).adapter == saved.adapter
+    given = load_config(folder / "given.yaml")  # as `align` passes them
+    assert resolve(prepare_resume(given)).adapter == saved.adapter
 
 
 def run_advised_command(folder: Path) -> Path:
@@ -164,6 +166,20 @@ def test_refusal_gives_a_command_that_applies_the_change(finished_run, tmp_path,
     assert config.adapter.init_from == (str(folder / "lora") if continues else None)
     edit(new_folder, **changes)
     assert load_config(new_folder / "config.yaml") == config
+
+
+@pytest.mark.parametrize(
+    ("changes", "named"),
+    [
+        ({"adapter": {"rank": 4}}, "(adapter.rank: 2 -> 4)"),
+        ({"adapter": {"rank": 4, "alpha": 1}}, "(adapter.alpha: 2.0 -> 1.0; adapter.rank: 2 -> 4)"),
+        ({"adapter": {"method": "dora"}}, "(adapter.method: 'lora' -> 'dora')"),
+    ],
+)
+def test_refusal_names_only_settings_that_the_user_gave(finished_run, tmp_path, changes, named):
+    folder = shutil.copytree(finished_run, tmp_path / "first")
+    edit(folder, **changes)
+    assert named in run_cli_failing("resume", folder, "--rounds=2", code=1)
 
 
 def test_refusal_of_an_edited_file_gives_a_command(write_run_config, tmp_path):

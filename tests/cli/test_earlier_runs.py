@@ -1,8 +1,7 @@
-"""Runs of earlier versions do not resume, but their LoRAs and reports stay usable."""
+"""Runs of 0.6.0 and earlier do not resume, but their LoRAs and reports stay usable."""
 
 from __future__ import annotations
 
-import shlex
 import shutil
 from pathlib import Path
 
@@ -41,29 +40,19 @@ def read_modification_times(folder: Path) -> dict[Path, int]:
     return {path: path.stat().st_mtime_ns for path in folder.rglob("*")}
 
 
-def test_resume_changes_nothing_and_names_the_command_that_continues(earlier_run):
+def test_resume_changes_nothing_and_says_how_to_continue(earlier_run):
     before = read_modification_times(earlier_run)
-    line = run_cli_failing("resume", earlier_run, code=1)
-    assert "LoRA still loads" in line
-    result = run_cli(*shlex.split(line.split("`")[-2])[1:], "--rounds=1")
-    assert result.code == 0, result.err
-    assert read_run_config(earlier_run.with_name("old-2")).adapter.init_from == str(earlier_run / "lora")
+    assert "adapter.init_from" in run_cli_failing("resume", earlier_run, code=1)
     assert read_modification_times(earlier_run) == before
 
 
 def test_python_api_does_not_resume_either(earlier_run, model):
     before = read_modification_times(earlier_run)
-    with pytest.raises(ResumeError, match="align.*init_from"):
+    with pytest.raises(ResumeError, match="init_from"):
         raftdiff.align(model, reward="jpeg", prompts=["a", "b"], output=earlier_run.parent, name="old", resume=True)
     with pytest.raises(ResumeError, match="init_from"):
         raftdiff.run_rounds(raftdiff.build(read_run_config(earlier_run)), resume=True)
     assert read_modification_times(earlier_run) == before
-
-
-def test_run_without_a_lora_must_start_again(earlier_run):
-    shutil.rmtree(earlier_run / "lora")
-    shutil.rmtree(earlier_run / "rounds")
-    assert "start again" in run_cli_failing("resume", earlier_run, code=1)
 
 
 def test_lora_loads_exports_and_is_evaluated(earlier_run, tmp_path):

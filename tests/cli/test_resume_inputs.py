@@ -15,6 +15,7 @@ from accelerate import Accelerator
 from raftdiff.config.loading import load_config
 from raftdiff.core.errors import ResumeError
 from raftdiff.loop.rounds import run_rounds
+from raftdiff.reward_models.function import FunctionReward
 from support.align import align
 from support.cli import run_cli, run_cli_failing
 from support.processes import run_distributed
@@ -201,6 +202,31 @@ def test_processes_with_different_prompts_are_rejected(tmp_path):
             run_rounds(make_three_weights_run(make_tiny_config(tmp_path, prompts={"source": prompts})))
 
     run_distributed(work)
+
+
+@pytest.mark.parametrize("batch_size", [4, 16, 64])
+def test_reward_that_compares_the_samples_of_a_prompt_is_unchanged(tmp_path, batch_size):
+    def count_rivals(images, prompts):
+        return [float(prompts.count(prompt)) for prompt in prompts]
+
+    def train(rounds: int, offset: float = 0.0):
+        config = make_tiny_config(
+            tmp_path,
+            rounds=rounds,
+            prompts={"source": [f"prompt {index}" for index in range(8)]},
+            sampling={"batch_size": batch_size},
+            evaluation={"seeds_per_prompt": 16},
+        )
+        rivals = FunctionReward(
+            lambda images, prompts: [offset + count for count in count_rivals(images, prompts)], "rivals"
+        )
+        rivals.compares_samples = True
+        return run_rounds(make_three_weights_run(config, held_out_rewards=[rivals]), resume=rounds > 1)
+
+    train(1)
+    with pytest.raises(ResumeError, match="reward 'rivals' now differs"):
+        train(2, offset=100)
+    assert len(train(2).reports) == 3
 
 
 @pytest.fixture

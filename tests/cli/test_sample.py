@@ -93,10 +93,6 @@ def test_lora_changes_images_and_seed_reproduces_them(tmp_path, model, finished_
     assert make_image("one") == make_image("again") != make_image("aligned", "--lora", big)
 
 
-def test_removed_pruning_option_names_its_replacement():
-    assert "--steps" in run_cli_failing("sample", "--prompts", "a red circle", "--pruning", "2:1")
-
-
 @pytest.mark.integration
 def test_lora_of_other_base_is_rejected(tmp_path, model, finished_run):
     source = finished_run / "lora" / "pytorch_lora_weights.safetensors"

@@ -9,8 +9,8 @@ import pytest
 import yaml
 
 from raftdiff.assembly.resolve import resolve
+from raftdiff.config.formats import RUN_FORMAT
 from raftdiff.config.loading import (
-    RUN_FORMAT,
     dump_saved_config,
     load_config,
     load_given_config,
@@ -19,7 +19,6 @@ from raftdiff.config.loading import (
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.layout import RunPaths
-from support.cli import run_cli_failing
 
 SAVED_BY_0_4 = Path(__file__).with_name("saved-0.4.0.yaml")  # the resolved defaults, as that version wrote them
 DRAFT = {"steps": 1, "keep": 2}
@@ -93,53 +92,24 @@ def test_given_settings_of_0_4_open_and_start_another_run(tmp_path, caplog):
     assert "ignoring sampling.draft" in caplog.text
 
 
-@pytest.mark.parametrize("key", ["sampling.draft", "evaluation.on_reward_hacking", "evaluation.plateau_rounds"])
-def test_removed_setting_in_a_users_file_is_explained(tmp_path, key):
-    (tmp_path / "run.yaml").write_text(change("rounds: 9", {key: 3}))
-    with pytest.raises(ConfigError, match=f"'{key}' .it was removed"):
+def test_removed_setting_in_a_users_file_is_unknown(tmp_path):
+    (tmp_path / "run.yaml").write_text(change("rounds: 9", {"sampling.draft": DRAFT}))
+    with pytest.raises(ConfigError, match="unknown key 'sampling.draft'"):
         load_config(tmp_path / "run.yaml")
 
 
-def test_removed_setting_that_is_null_is_ignored(tmp_path):
-    (tmp_path / "run.yaml").write_text(change("rounds: 9", {"sampling.draft": None}))
-    assert load_config(tmp_path / "run.yaml") == RunConfig(rounds=9)
-
-
-def test_run_of_this_format_opens_with_removed_settings_that_are_null(tmp_path):
-    settings = {"rewards": ["jpeg", "clip"], "evaluation": {"held_out_rewards": ["aesthetic"]}}
-    config = resolve(RunConfig.model_validate(settings))
-    values = yaml.safe_load(dump_saved_config(config))
-    values["prompts"]["writer"] = None
-    for reward in (*values["rewards"], *values["evaluation"]["held_out_rewards"]):
-        reward["frames"] = None
-    paths = RunPaths(tmp_path)
-    for path in (paths.config, paths.given_config):
-        path.write_text(yaml.safe_dump(values))
-    assert load_saved_config(paths.config) == config
-    assert load_given_config(paths) == config
-    assert load_config(paths.config) == config
-
-
-def test_run_with_a_prompt_writer_does_not_resume_on_its_prefixes(tmp_path):
-    path = RunPaths(tmp_path).config
-    path.write_text(change(dump_saved_config(RunConfig()), {"prompts.writer": {"path": "shapes"}}))
-    with pytest.raises(ConfigError, match="'prompts.writer' .it was removed"):
-        load_saved_config(path)
-
-
 @pytest.mark.parametrize(
-    ("argument", "name"),
+    ("number", "modality", "algorithm", "is_kept"),
     [
-        ("--algorithm=ram", "ram"),
-        ("--algorithm=rwr", "rwr"),
-        ("--rewards=[generated-image]", "generated-image"),
-        ("--rewards=[jpeg, {name: clip, frames: 8}]", "rewards.1.frames"),
-        ("--evaluation.held_out_rewards=[{name: clip, frames: last}]", "held_out_rewards.0.frames"),
-        ("--prompts.writer=shapes", "prompts.writer"),
-        ("--prompts.writer.max-new-tokens=7", "prompts.writer"),
+        (4, "image", "raft", False),
+        (4, "text", "raft", True),
+        (4, "image", "nft", True),
+        (4, "image", "policy-gradient", True),
+        (RUN_FORMAT, "image", "raft", True),
     ],
 )
-def test_removed_feature_is_explained(tmp_path, argument, name):
-    line = run_cli_failing("train", "--preset", "demo", "--output", tmp_path, argument)
-    assert name in line
-    assert "was removed" in line
+def test_only_a_kl_weight_without_a_unit_is_dropped(tmp_path, caplog, number, modality, algorithm, is_kept):
+    changes = {"model.modality": modality, "algorithm.name": algorithm, "algorithm.options.kl_weight": 0.01}
+    (tmp_path / "run.yaml").write_text(change(f"format: {number}", changes))
+    assert load_config(tmp_path / "run.yaml").algorithm.options == ({"kl_weight": 0.01} if is_kept else {})
+    assert ("kl_weight" not in caplog.text) == is_kept

@@ -7,7 +7,8 @@ from itertools import pairwise
 import pytest
 
 from raftdiff.cli.main import main
-from raftdiff.config.loading import RUN_FORMAT, load_config
+from raftdiff.config.formats import RUN_FORMAT
+from raftdiff.config.loading import load_config
 from raftdiff.config.yaml_io import MAX_DEPTH, MAX_NUMBER_LENGTH, parse_yaml, read_yaml
 from raftdiff.core.errors import ConfigError
 

@@ -74,6 +74,7 @@ def test_schedule_that_has_ended_takes_no_further_round(tmp_path):
     ("settings", "name"),
     [
         ({"adapter": {"alpha": 8}}, "adapter.alpha is 2.0 in the file and 8.0 here"),
+        ({"adapter": {"rank": 4}}, "adapter.rank is 2 in the file and 4 here$"),
         ({"adapter": {"rank_stabilized": True}}, "adapter.rank_stabilized"),
         ({"training": {"optimizer": "adamw"}}, "training.optimizer"),
     ],

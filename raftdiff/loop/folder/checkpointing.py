@@ -7,13 +7,15 @@ from dataclasses import asdict
 
 import torch
 
-from raftdiff.config.loading import dump_saved_config
+from raftdiff.config.loading import dump_saved_config, has_earlier_format
+from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import RoundReport
 from raftdiff.loop.run import Run
 from raftdiff.reporting.model_card import PATH_PLACEHOLDER
 from raftdiff.runtime.processes.sharding import should_shard
 from raftdiff.stages.context import Context
 from raftdiff.storage.checkpoints import Checkpoint
+from raftdiff.storage.learner_states import migrate_state
 from raftdiff.verdict.faults import choose_export_round, choose_rollback_round
 from raftdiff.verdict.history import History
 
@@ -55,8 +57,10 @@ def save_checkpoint(run: Run, context: Context, round: int, step: int, reports: 
 
 
 def restore_learner(run: Run, context: Context, checkpoint: Checkpoint) -> None:
-    """Restore the adapter and the rest of the training state."""
-    run.get_learner(context).load_state({name: checkpoint.tensors(name) for name in checkpoint.meta["parts"]})
+    """Restore the adapter and, unless the checkpoint has an earlier format, the rest of the training state."""
+    state = {name: checkpoint.tensors(name) for name in checkpoint.meta["parts"]}
+    is_earlier = has_earlier_format(RunPaths(checkpoint.folder))
+    run.get_learner(context).load_state(migrate_state(state) if is_earlier else state)
 
 
 def _list_needed_rounds(run: Run, reports: Sequence[RoundReport]) -> list[int]:

@@ -326,8 +326,9 @@ def _compare_scores(
     noise = 0.0
     if not is_within(tolerance):
         # A reward may be random, or depend on the other samples in its batch. Then it also differs from itself.
-        repeated_B = score_in_batches(chosen, reward, batch_size=1, max_failed=1.0)
-        noise = NOISE_TOLERANCE * _rms(repeated_B - current_B)
+        alone_B = score_in_batches(chosen, reward, batch_size=1, max_failed=1.0)
+        batched_B = _score_among_neighbors(reward, scored, stride, config.sampling.batch_size)
+        noise = NOISE_TOLERANCE * max(_rms(alone_B - current_B), _rms(batched_B - current_B))
     difference = _rms(difference_B)
     if is_within(tolerance + noise):
         return Check(name=name, outcome="passed", value=difference)
@@ -338,6 +339,16 @@ def _compare_scores(
     if is_within(STD_LIMIT * std + RTOL_LIMIT * _rms(stored_B) + noise):
         return Check(name=name, outcome="warning", value=difference, message=f"unless it is rounding, {problem}")
     return Check(name=name, outcome="failed", value=difference, message=problem)
+
+
+def _score_among_neighbors(reward: Reward, samples: Sequence[Sample], stride: int, batch_size: int) -> torch.Tensor:
+    """Return the scores of `samples[::stride]` in the batches of an evaluation, where a prompt's samples meet."""
+    indices = range(0, len(samples), stride)
+    value_N = torch.full((len(samples),), math.nan)
+    for start in sorted({index - index % batch_size for index in indices}):
+        batch = slice(start, start + batch_size)
+        value_N[batch] = score_in_batches(samples[batch], reward, batch_size=batch_size, max_failed=1.0)
+    return value_N[::stride]
 
 
 def _rms(values_B: torch.Tensor) -> float:

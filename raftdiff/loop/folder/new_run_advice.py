@@ -8,15 +8,13 @@ from contextlib import contextmanager
 from operator import attrgetter
 from pathlib import Path
 
-from raftdiff.config.loading import has_earlier_format, load_checkpoint_config, load_default_rounds, load_given_config
+from raftdiff.config.loading import load_checkpoint_config, load_default_rounds, load_given_config
 from raftdiff.config.open_settings import reopen_settings
-from raftdiff.config.overrides import read_run_config
-from raftdiff.config.paths import find_unused_name, list_working_directories, relocate_paths
+from raftdiff.config.paths import find_unused_name
 from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.errors import (
     ChangedRunError,
     DeviceMemoryError,
-    ResumeError,
     SamplingError,
     TrainingError,
     UnsupportedDeviceError,
@@ -29,28 +27,6 @@ from raftdiff.storage.metrics import is_finished
 SHAPE_SETTINGS = {"method", "rank", "targets", "text_encoders"}  # of `adapter`; `init_from` cannot change them
 DEVICE_SETTINGS = ("device", "dtype", "quantization", "attention", "offload", "compile")  # of `model`
 DEVICE_OPTIONS = ("device", "dtype")  # of a reward
-
-
-def check_run_format(folder: Path, *, has_user_objects: bool = False) -> None:
-    """Check that a folder, which need not exist, has no run of an earlier format, without writing to it.
-
-    Raises:
-        ResumeError: it has one. The message says how to continue from its LoRA.
-    """
-    paths = RunPaths(folder)
-    if not has_earlier_format(paths):
-        return
-    saved = read_run_config(folder)
-    given = load_given_config(paths)
-    given = relocate_paths(given, list_working_directories(folder, given))
-    given = given.model_copy(update={"output": saved.output, "name": saved.name})
-    lora = None if saved.adapter.method == "full" else _find_saved_lora(paths)
-    advice = "Its LoRA still loads, exports and serves as adapter.init_from. To continue" if lora else "To start again"
-    command = _format_command(given, lora, has_user_objects=has_user_objects)
-    raise ResumeError(
-        f"{folder} is from raftdiff 0.6.0 or earlier, and cannot resume because the recipe and the evaluation have "
-        f"changed. {advice}, run `{command}`"
-    )
 
 
 @contextmanager

@@ -1,0 +1,255 @@
+"""What a release has stored opens in this version. Each archive beside this file is from `write_archive.py`."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+import tarfile
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+import torch
+import yaml
+from safetensors.torch import load_file
+from write_archive import IMAGE, make_gray_sample
+
+import raftdiff
+from raftdiff.app.arena.votes import VOTES_FORMAT, VoteStore
+from raftdiff.app.comparison import ComparisonSettings
+from raftdiff.app.gallery import GALLERY_FORMAT, Gallery
+from raftdiff.assembly.resolve import resolve
+from raftdiff.config.formats import RUN_FORMAT
+from raftdiff.config.loading import has_earlier_format, load_config
+from raftdiff.config.overrides import read_run_config
+from raftdiff.core.errors import StorageError, WeightsError
+from raftdiff.core.layout import RunPaths
+from raftdiff.loop.folder.checkpointing import load_export_adapter
+from raftdiff.reward_models.preferences.reward import PREFERENCE_FORMAT, PreferenceReward
+from raftdiff.storage.checkpoints import CheckpointManager
+from raftdiff.storage.learner_states import FORMAT_KEY
+from raftdiff.storage.manifests import publish_folder, read_meta
+from raftdiff.storage.metrics import read_metrics
+from raftdiff.storage.safetensors_files import write_safetensors
+from support.cli import run_cli, run_cli_failing
+
+ARCHIVES = {path.name.removesuffix(".tar.xz"): path for path in sorted(Path(__file__).parent.glob("*.tar.xz"))}
+IMAGE_RUN = RunPaths(Path("runs/image"))
+TEXT_RUN = RunPaths(Path("runs/text"))
+
+
+@pytest.fixture(params=ARCHIVES, autouse=True)
+def release(request, tmp_path: Path, monkeypatch) -> None:
+    """Unpack the data of a release into the working directory."""
+    with tarfile.open(ARCHIVES[request.param]) as archive:
+        archive.extractall(tmp_path, filter="data")
+    monkeypatch.chdir(tmp_path)
+
+
+def read_files(*folders: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for folder in folders for path in folder.rglob("*") if path.is_file()}
+
+
+def edit_config(paths: RunPaths, section: str, **settings: object) -> None:
+    values = yaml.safe_load(paths.config.read_text())
+    values[section] |= settings
+    paths.config.write_text(yaml.safe_dump(values))
+
+
+def resume(paths: RunPaths, *options: str) -> str:
+    """Resume a run, and return what that prints as one line."""
+    result = run_cli("resume", paths.folder, *options)
+    assert result.code == 0, result.err
+    return " ".join((result.out + result.err).split())
+
+
+# -- runs -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.integration
+def test_run_is_extended_from_its_lora_with_the_present_recipe(monkeypatch, caplog):
+    reports = read_metrics(IMAGE_RUN.metrics)
+    lines = IMAGE_RUN.metrics.read_bytes()
+    stored = read_files(IMAGE_RUN.scores, IMAGE_RUN.rounds, IMAGE_RUN.evaluation) | {
+        IMAGE_RUN.given_config: IMAGE_RUN.given_config.read_bytes()
+    }
+    checkpoint = CheckpointManager(IMAGE_RUN.checkpoints).load(2)
+    lora = {name: tensor.clone() for name, tensor in load_export_adapter(checkpoint).items()}
+    starts = []
+    train = raftdiff.Learner.train
+
+    def record_start(learner, *arguments, **options):
+        starts.append(learner.state()["adapter"])
+        return train(learner, *arguments, **options)
+
+    monkeypatch.setattr(raftdiff.Learner, "train", record_start)
+    output = resume(IMAGE_RUN, "--rounds=3")
+
+    assert "continues from its LoRA with the present recipe" in output
+    assert "without algorithm.options.kl_weight: 0.01" in caplog.text
+    torch.testing.assert_close(starts[-1], lora, rtol=0, atol=0)
+    assert IMAGE_RUN.metrics.read_bytes().startswith(lines)
+    assert len(read_metrics(IMAGE_RUN.metrics)) == len(reports) + 1
+    assert stored.items() <= read_files(IMAGE_RUN.folder).items()
+    assert not has_earlier_format(IMAGE_RUN)
+    config = read_run_config(IMAGE_RUN.folder)
+    new = resolve(raftdiff.RunConfig(**IMAGE | {"algorithm": "raft"}))
+    assert config.algorithm == new.algorithm
+    assert config.training == new.training.model_copy(update={"precision": "fp32"})
+
+    assert "earlier version" not in resume(IMAGE_RUN, "--rounds=4")
+
+
+@pytest.mark.integration
+def test_migration_keeps_an_edit_and_survives_a_stop_before_the_next_checkpoint():
+    edit_config(IMAGE_RUN, "training", target_drift=0.0123)
+    resume(IMAGE_RUN)  # no round is left, so the newest checkpoint keeps its format
+    migrated = read_run_config(IMAGE_RUN.folder)
+    assert migrated.training.target_drift == 0.0123
+    resume(IMAGE_RUN, "--rounds=3")
+    assert read_run_config(IMAGE_RUN.folder) == migrated.model_copy(update={"rounds": 3})
+
+
+@pytest.mark.integration
+def test_interrupted_round_starts_again_and_a_text_keeps_its_kl_weight():
+    lines = TEXT_RUN.metrics.read_bytes()
+    assert "round 2 starts again" in resume(TEXT_RUN)
+    assert TEXT_RUN.metrics.read_bytes().startswith(lines)
+    assert read_metrics(TEXT_RUN.metrics)[2].training["steps"] == 2
+    assert read_run_config(TEXT_RUN.folder).algorithm.options["kl_weight"] == 0.01
+
+
+@pytest.mark.integration
+def test_align_resumes_twice_with_the_same_arguments():
+    settings = {name: IMAGE[name] for name in IMAGE.keys() - {"prompts", "rewards", "rounds", "algorithm"}}
+    for rounds in (3, 4):
+        result = raftdiff.align(
+            "shapes",
+            IMAGE["prompts"]["source"],
+            prompts_per_round=IMAGE["prompts"]["per_round"],
+            rewards=IMAGE["rewards"],
+            rounds=rounds,
+            resume=True,
+            progress=False,
+            **settings,
+        )
+        assert result.reports[-1].round == rounds
+
+
+@pytest.mark.integration
+def test_refused_run_is_not_migrated():
+    edit_config(IMAGE_RUN, "sampling", num_inference_steps=7)
+    stored = read_files(IMAGE_RUN.folder)
+    result = run_cli("resume", IMAGE_RUN.folder)
+    assert result.code == 1
+    assert "sampling.num_inference_steps: 4 -> 7" in " ".join(result.err.split())
+    assert stored.items() <= read_files(IMAGE_RUN.folder).items()
+
+
+def test_run_with_a_prompt_writer_does_not_resume_on_its_prefixes():
+    edit_config(IMAGE_RUN, "prompts", writer={"path": "shapes"})
+    assert "prompts.writer" in run_cli_failing("resume", IMAGE_RUN.folder, code=1)
+
+
+@pytest.mark.integration
+def test_config_of_a_run_starts_another(caplog):
+    saved = yaml.safe_load(IMAGE_RUN.config.read_text())
+    assert load_config(IMAGE_RUN.config).training.target_drift == saved["training"]["target_drift"]
+    result = run_cli("train", IMAGE_RUN.config, "--name=again", "--rounds=1")
+    assert result.code == 0, result.err
+    assert "ignoring training.schedule" in caplog.text
+
+
+@pytest.mark.integration
+def test_report_is_written_again_from_all_metrics():
+    result = raftdiff.rewrite_report(IMAGE_RUN.folder)
+    assert result.report_path.is_file()
+    assert not result.notes
+    saved = json.loads(IMAGE_RUN.metrics.read_text().splitlines()[2])
+    assert result.reports[2].training == saved["training"]  # that of 0.7.0 has an `agreement`
+    assert has_earlier_format(IMAGE_RUN)
+
+
+@pytest.mark.integration
+def test_evaluation_finds_the_stored_scores_again():
+    result = raftdiff.evaluate_lora(IMAGE_RUN.folder, round=2)
+    [stored] = read_metrics(IMAGE_RUN.metrics)[2].evaluations
+    expected = stored.per_sample["image-stats"]
+    assert result.aligned[0].per_sample["image-stats"] == pytest.approx(expected, abs=0.01)
+
+
+# -- the state of a learner -------------------------------------------------------------------------------------------
+
+
+def start_learner() -> tuple[raftdiff.Run, raftdiff.Learner]:
+    run = raftdiff.build(raftdiff.RunConfig(**IMAGE | {"algorithm": "raft", "name": "unused"}))
+    base_samples = raftdiff.sample_held_out(run.policy, run.held_out[:2], run.config)
+    return run, raftdiff.Learner(run.policy, run.algorithm, run.config, base_samples)
+
+
+@pytest.mark.integration
+def test_learner_continues_from_its_lora(caplog):
+    tensors = load_file("learner.safetensors")
+    prefix = "ema/" if any(key.startswith("ema/") for key in tensors) else "adapter/"
+    lora = {key.removeprefix(prefix): tensor for key, tensor in tensors.items() if key.startswith(prefix)}
+    run, learner = start_learner()
+    learner.load("learner.safetensors")
+    assert "new optimizer" in caplog.text
+    assert learner.round == 1
+    with learner.use_ema():
+        torch.testing.assert_close(run.policy.adapter_state(), lora, rtol=0, atol=0)
+        samples = raftdiff.sample_candidates(run.policy, run.prompts, run.config, 2)
+    assert learner.update(raftdiff.score_groups(samples, run.rewards, run.config))["drift"] > 0
+    assert learner.round == 2
+
+    write_safetensors(Path("later.safetensors"), tensors, {FORMAT_KEY: str(RUN_FORMAT + 1)})
+    with pytest.raises(WeightsError, match="upgrade raftdiff"):
+        learner.load("later.safetensors")
+
+
+# -- votes, the gallery and preference models -------------------------------------------------------------------------
+
+
+def query(file: str, statement: str) -> list[tuple]:
+    with closing(sqlite3.connect(file)) as connection:
+        return connection.execute(statement).fetchall()
+
+
+def test_votes_open():
+    store = VoteStore(Path("votes.sqlite"), "shapes")
+    [vote] = store.all()
+    assert (vote.prompt, vote.left, vote.right, vote.choice) == ("a red circle", "base", "image", "right")
+    assert (vote.rater, vote.left_scores, vote.right_scores) == ("rater", {"clip": 0.25}, {"clip": 0.75})
+    assert store.next_unrated_pair("another rater").left.png.startswith(b"\x89PNG")
+    assert query("votes.sqlite", "PRAGMA user_version") == [(VOTES_FORMAT,)]
+
+
+def test_gallery_opens():
+    gallery = Gallery(Path("gallery.sqlite"))
+    [image] = gallery.list_newest(9, favorites_only=True)
+    assert (image.prompt, image.seed, image.model, image.scores) == ("a red circle", 40, "base", {"clip": 0.5})
+    assert image.query == ComparisonSettings(prompts=("a red circle",), seeds=(40,)).to_query()
+    assert gallery.open(image.id)[1].startswith(b"\x89PNG")
+    assert query("gallery.sqlite", "PRAGMA user_version") == [(GALLERY_FORMAT,)]
+
+
+def test_database_of_a_later_format_is_left_unchanged():
+    query("votes.sqlite", f"PRAGMA user_version = {VOTES_FORMAT + 1}")
+    content = Path("votes.sqlite").read_bytes()
+    with pytest.raises(StorageError, match="upgrade raftdiff"):
+        VoteStore(Path("votes.sqlite"), "shapes")
+    assert Path("votes.sqlite").read_bytes() == content
+
+
+@pytest.mark.parametrize("name", ["from-votes", "from-labels"])
+def test_preference_model_gives_the_same_scores(name):
+    expected = json.loads(Path("preference_scores.json").read_text())[name]
+    scores = PreferenceReward(name).score([make_gray_sample(40), make_gray_sample(200)])
+    assert scores.tolist() == pytest.approx(expected, rel=1e-2, abs=1e-2)
+
+
+def test_preference_model_of_a_later_format_is_rejected():
+    with publish_folder(Path("later"), meta=read_meta(Path("from-votes")) | {"format": PREFERENCE_FORMAT + 1}):
+        pass
+    with pytest.raises(WeightsError, match="upgrade raftdiff"):
+        PreferenceReward("later")

@@ -17,8 +17,9 @@ from raftdiff.core.errors import ConfigError, DataError, EndpointError, escape_c
 from raftdiff.core.policy import Sampler
 from raftdiff.core.types import Completion, Prompt, Sample
 from raftdiff.data.chat_template import ChatTemplate
-from raftdiff.runtime.network.chat_completions import DISABLE_THINKING, Reply, read_chat_reply
-from raftdiff.runtime.network.endpoint import Endpoint, RequestError
+from raftdiff.runtime.network.chat_completions import Reply, read_chat_reply
+from raftdiff.runtime.network.endpoint import RequestError
+from raftdiff.runtime.network.model_endpoint import ModelEndpoint
 
 from .policy import LanguagePolicy
 
@@ -73,7 +74,7 @@ class CompletionClient:
         self._chat = chat
         self._has_warned_of_thinking = False
         path = "chat/completions" if chat else "completions"
-        self._endpoint = Endpoint(base_url, path, server, server_name=server_name, setting=setting, advice=advice)
+        self._endpoint = ModelEndpoint(base_url, path, server, server_name=server_name, setting=setting, advice=advice)
         self._default_fields: dict[str, Any] = {
             "model": server.model,
             "max_tokens": sampling.max_new_tokens,
@@ -84,19 +85,22 @@ class CompletionClient:
             self._default_fields["stop"] = sampling.stop
         self._default_fields.update(server.extra)
 
-    def add_accepted_fields(self, request: dict[str, Any], fields: Mapping[str, Any]) -> None:
-        """Add fields to all later requests, except those that the server rejects or the configuration sets.
+    def adapt_to_server(self, request: dict[str, Any], fields: Mapping[str, Any]) -> None:
+        """Find the form of requests that the server accepts, disable thinking, and add fields to all later requests.
 
         Args:
             request: the prompt or the messages of a test request.
-            fields: the fields to try.
+            fields: the fields to add, unless the server rejects them or the configuration sets them.
 
         Raises:
             ConfigError: the server rejects the API key, or does not know the model or the URL.
             EndpointError: the server is unreachable, or gives no valid response.
         """
-        payload = self._default_fields | request | {"max_tokens": 1}
+        payload = self._default_fields | request | {"max_tokens": 1, "seed": 0}
+        self._endpoint.adapt_fields(payload)
         self._default_fields |= self._endpoint.select_accepted_fields(payload, fields)
+        if self._chat:
+            self._default_fields |= self._endpoint.select_fields_against_thinking(payload)
 
     def is_greedy(self, request: dict[str, Any]) -> bool:
         """Test whether the server ignores the temperature.
@@ -192,7 +196,7 @@ def _build_sample(
         return replace(sample, invalid_reason=f"no completion: {response}")
     reply, finish_reason, choice = response
     sample = replace(sample, text=reply.text)
-    if reply.thinking and not reply.text:
+    if not reply.text and (reply.thinking or finish_reason == "length"):  # hosted models hide their thinking
         return replace(sample, invalid_reason="no answer after the thinking; raise sampling.max_new_tokens")
     if not reply.text.strip():
         return replace(sample, invalid_reason="empty completion")
@@ -283,12 +287,8 @@ class ServedModel(Sampler):
         if self._is_probed:
             return
         request = self._build_request(PROBE_PROMPT)
-        fields: dict[str, Any] = {**NEUTRAL_SAMPLING_PARAMS, **TRANSFORMERS_SAMPLING_PARAMS}
-        if self._chat:
-            fields |= DISABLE_THINKING
-        self._client.add_accepted_fields(request, fields)
-        is_greedy = self._client.is_greedy(request)  # also raises if the server rejects the configured fields
-        if is_greedy and self._samples_per_prompt > 1:
+        self._client.adapt_to_server(request, {**NEUTRAL_SAMPLING_PARAMS, **TRANSFORMERS_SAMPLING_PARAMS})
+        if self._samples_per_prompt > 1 and self._client.is_greedy(request):
             raise ConfigError(
                 f"the server at algorithm.teacher ignores the temperature ({MAX_PROBE_SAMPLES} seeds gave the same "
                 "text), so all samples of a prompt would be equal: enable sampling on the server or with "

@@ -323,12 +323,13 @@ class ServerConfig(BaseConfig):
     deadline_s: PositiveFloat = 600.0
     """Seconds for a request including all its retries."""
     retries: Annotated[int, Field(ge=0)] = 6
-    """Maximum number of retries after a rate limit, a server error or a broken connection."""
+    """Maximum number of retries after a server error or a broken connection. Unless it is 0, a request waits for a
+    rate limit until `deadline_s`."""
     backoff_s: PositiveFloat = 0.5
-    """Seconds before the first retry, doubled for each further one. A longer `Retry-After` of the server takes
-    precedence."""
+    """Seconds before the first retry, doubled for each further one. A longer delay that the server asks for
+    takes precedence."""
     extra: Options = {}
-    """Additional fields of each request, such as `top_k: 50`."""
+    """Additional fields of each request, such as `top_k: 50`. With `null`, a field is left out."""
 
 
 class VllmConfig(ServerConfig):

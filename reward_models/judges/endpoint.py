@@ -5,12 +5,12 @@ from __future__ import annotations
 import base64
 import hashlib
 import json
-import logging
 import math
 import os
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Literal
 
@@ -19,24 +19,27 @@ from PIL import Image
 from raftdiff.config.key_hosts import OPENAI_URL_ENV
 from raftdiff.config.loading import validate_settings
 from raftdiff.config.schema import PositiveInt, ServerConfig
-from raftdiff.core.errors import ConfigError, StorageError
+from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Json
 from raftdiff.data.images import to_tensor
-from raftdiff.runtime.network.chat_completions import DISABLE_THINKING, read_chat_reply
-from raftdiff.runtime.network.endpoint import Endpoint, RejectedProbeError, RequestError
+from raftdiff.runtime.network.chat_completions import read_chat_reply
+from raftdiff.runtime.network.endpoint import RejectedProbeError, RequestError
+from raftdiff.runtime.network.model_endpoint import MAX_PROBE_TOKENS, ModelEndpoint
 from raftdiff.storage.cache_paths import get_cache_path
-from raftdiff.storage.database import Database
 from raftdiff.storage.images import to_png
 
+from .answer_cache import AnswerCache, Probe
 from .judge import Answer, ModelJudge, Question, Usage
-from .log_probs import ListedAnswers, has_log_probs, read_listed_answers
-
-logger = logging.getLogger(__name__)
+from .log_probs import ListedAnswers, has_log_probs, read_first_top_tokens, read_listed_answers
 
 NUM_TOP_TOKENS = 20  # the limit of OpenAI, ollama and, by default, vLLM
 MAX_TOP_TOKENS = 1000  # for servers without that limit, such as llama.cpp
 MAX_THINKING_TOKENS = 2048  # with their top tokens, about as many as fit into `MAX_RESPONSE_BYTES`
-MAX_PROBE_TOKENS = 512  # enough to see the end of a model's thinking about the probe
+LOG_PROB_FIELDS: dict[str, Json] = {"logprobs": True, "top_logprobs": NUM_TOP_TOKENS}
+LOG_PROB_ADVICE = (
+    "use a server that has them, such as vLLM or llama.cpp, or set its option `logprobs: false` to count every answer "
+    "as certain"
+)
 PROBE_MESSAGES = [{"role": "user", "content": "What is the capital of France? Answer with one word."}]
 PROBE_WRONG_ANSWER = "7"  # a model gives it only if the server enforces it
 
@@ -101,7 +104,7 @@ class EndpointJudge(ModelJudge):
                 "the judge `endpoint` needs a URL such as http://127.0.0.1:8000/v1: set its option base_url, or"
                 " OPENAI_BASE_URL in the environment"
             )
-        self._endpoint = Endpoint(
+        self._endpoint = ModelEndpoint(
             base_url,
             "chat/completions",
             self._options,
@@ -110,19 +113,16 @@ class EndpointJudge(ModelJudge):
             advice="; check its options base_url, model, logprobs, max_tokens and extra",
         )
         self._configured_fields: dict[str, Json] = {"model": model, "temperature": 0} | self._options.extra
-        self._common_fields: dict[str, Json] | None = None
-        self._profile: _ServerProfile | None = None
         cache = self._options.cache
         self._cache = AnswerCache(cache.expanduser() if cache else get_cache_path("judge.sqlite"))
         self.weights_from = f"{model} at {self._endpoint.base_url}"
         self._counts: Counter[str] = Counter(asked=0, cached=0, missing=0)
 
     def probe_server(self, *, free_form: bool = False) -> None:
-        """Find out once what the server supports, with up to four short requests. See `ModelJudge.probe_server`."""
-        if free_form:
-            self._get_common_fields()
-        else:
-            self._get_profile()
+        """Find out once what the server supports, with a few short requests. See `ModelJudge.probe_server`."""
+        _ = self._model_id
+        if not free_form:
+            _ = self._profile
 
     def ask(self, questions: Sequence[Question]) -> list[Answer | None]:
         """Send the questions whose answers are not cached to the endpoint. See `ModelJudge.ask`.
@@ -148,7 +148,7 @@ class EndpointJudge(ModelJudge):
             def read(index: int, choice: Json) -> None:
                 self._store(pending[index], _read_text(choice, length_option="max_new_tokens"))
 
-            fields = self._get_common_fields() | limit
+            fields = self._common_fields | limit
             self._endpoint.post_batch([fields | {"messages": question.messages} for question in pending], read)
 
         return self._answer_with_cache(questions, limit, lambda text, _: isinstance(text, str), request_texts)
@@ -164,8 +164,7 @@ class EndpointJudge(ModelJudge):
         all_questions = []
         for question in questions:
             messages = _build_messages(question)
-            # The key leaves out what the probe finds, so that cached answers need no server.
-            key = _hash_request(self._endpoint.url, [self._configured_fields, settings, messages, question.answers])
+            key = _hash_request(self._model_id, [settings, messages, question.answers])
             cached = self._cache.get(key)
             result = cached if is_valid(cached, question.answers) else None
             all_questions.append(_PendingQuestion(key=key, messages=messages, answers=question.answers, result=result))
@@ -181,13 +180,18 @@ class EndpointJudge(ModelJudge):
         question.result = result
         self._cache.put(question.key, result)
 
-    def _request_answers(self, pending: Sequence[_PendingQuestion]) -> None:
-        """Ask multiple-choice questions, and store their answers."""
-        profile = self._get_profile()
+    def _request_answers(self, pending: Sequence[_PendingQuestion], profile: _ServerProfile | None = None) -> None:
+        """Ask multiple-choice questions, and store their answers. By default, ask as the probe has shown."""
+        profile = profile or self._profile
+        can_raise_limit = self._options.max_tokens == "auto" and not profile.thinks
+        unanswered: list[_PendingQuestion] = []
         incomplete: list[tuple[_PendingQuestion, ListedAnswers]] = []
 
         def read(index: int, choice: Json) -> None:
             question = pending[index]
+            if can_raise_limit and not read_chat_reply(choice).text and choice.get("finish_reason") == "length":
+                unanswered.append(question)
+                return
             text = _read_text(choice, thinks=profile.thinks)
             if not self._options.logprobs:
                 self._store(question, _to_certain_answer(text, question.answers))
@@ -202,6 +206,11 @@ class EndpointJudge(ModelJudge):
         self._endpoint.post_batch([profile.fields | {"messages": question.messages} for question in pending], read)
         if incomplete:
             self._request_unlisted_answers(incomplete, profile.fields)
+        if unanswered:  # a model may think about a hard question, although it has answered the probe at once
+            fields = profile.fields | {"max_tokens": MAX_THINKING_TOKENS}
+            if self._options.logprobs:
+                fields["top_logprobs"] = NUM_TOP_TOKENS
+            self._request_answers(unanswered, _ServerProfile(fields=fields, thinks=True))
 
     def _request_unlisted_answers(
         self, incomplete: Sequence[tuple[_PendingQuestion, ListedAnswers]], fields: dict[str, Json]
@@ -221,34 +230,50 @@ class EndpointJudge(ModelJudge):
     def _limit_length(self, max_tokens: int) -> dict[str, Json]:
         return {} if self._options.max_tokens is None else {"max_tokens": max_tokens}
 
-    def _get_common_fields(self) -> dict[str, Json]:
-        """Return the fields of every request. The first call tries whether the server lets thinking be disabled."""
-        if self._common_fields is None:
-            request = self._configured_fields | self._limit_length(1) | {"messages": PROBE_MESSAGES}
-            accepted = self._endpoint.select_accepted_fields(request, DISABLE_THINKING)
-            self._common_fields = self._configured_fields | accepted
-        return self._common_fields
+    @cached_property
+    def _common_fields(self) -> dict[str, Json]:
+        """The fields of every request. The first use finds the form that the server accepts, and disables thinking."""
+        request = self._configured_fields | self._limit_length(1) | {"messages": PROBE_MESSAGES}
+        self._endpoint.adapt_fields(request)
+        return self._configured_fields | self._endpoint.select_fields_against_thinking(request)
 
-    def _get_profile(self) -> _ServerProfile:
-        if self._profile is None:
-            self._profile = self._probe_profile()
-        return self._profile
+    @cached_property
+    def _probe(self) -> Probe:
+        """The first token of the model's reply to a fixed question, with the likely others if the server lists them."""
+        request = self._common_fields | self._limit_length(1) | {"messages": PROBE_MESSAGES}
+        try:
+            choice = self._endpoint.probe(LOG_PROB_FIELDS | request, _check_chat_reply)
+        except RejectedProbeError:
+            choice = self._endpoint.probe(request, _check_chat_reply)
+        return Probe(
+            model=self._endpoint.reported_model,
+            text=read_chat_reply(choice).text,
+            log_probs=read_first_top_tokens(choice),
+        )
 
-    def _probe_profile(self) -> _ServerProfile:
+    @cached_property
+    def _model_id(self) -> str:
+        """Identifies the URL, the configured fields, and the model that answers there now."""
+        return self._cache.identify_model(_hash_request(self._endpoint.url, self._configured_fields), self._probe)
+
+    @cached_property
+    def _profile(self) -> _ServerProfile:
         """Check that the server returns log-probabilities, and find out how to get those of all answers."""
         options = self._options
-        fields = dict(self._get_common_fields())
-        if options.logprobs:
-            fields = {"logprobs": True, "top_logprobs": NUM_TOP_TOKENS} | fields
+        fields = LOG_PROB_FIELDS | self._common_fields if options.logprobs else dict(self._common_fields)
         request = fields | self._limit_length(MAX_PROBE_TOKENS) | {"messages": PROBE_MESSAGES}
-        reply, choice = self._endpoint.probe(request, lambda choice: (read_chat_reply(choice), choice))
+        try:
+            choice = self._endpoint.probe(request, _check_chat_reply)
+        except RejectedProbeError as error:
+            if not options.logprobs:
+                raise
+            raise ConfigError(f"{error}. It accepts no request for log-probabilities: {LOG_PROB_ADVICE}") from error
         if options.logprobs and not has_log_probs(choice):
-            raise ConfigError(
-                f"the judge at {self._endpoint.url} returns no log-probabilities: use a server that does, such as vLLM "
-                "or llama.cpp, or set its option `logprobs: false` to count every answer as certain"
-            )
+            raise ConfigError(f"the judge at {self._endpoint.url} returns no log-probabilities: {LOG_PROB_ADVICE}")
 
-        thinks = bool(reply.thinking) or not reply.text  # some servers hide the thinking
+        # Some servers hide the thinking. It then shows only in a reply that is too short for it.
+        reply = read_chat_reply(choice)
+        thinks = bool(reply.thinking) or not reply.text or not self._probe.text or self._endpoint.is_reasoning_model
         if options.max_tokens == "auto":
             fields["max_tokens"] = MAX_THINKING_TOKENS if thinks else 1
         elif options.max_tokens is not None:
@@ -256,7 +281,7 @@ class EndpointJudge(ModelJudge):
         if thinks or not options.logprobs or fields.get("max_tokens") != 1:
             return _ServerProfile(fields=fields, thinks=thinks)  # long replies have no room for more top tokens
 
-        request = self._get_common_fields() | {"messages": PROBE_MESSAGES, "max_tokens": 1, "logprobs": True}
+        request = self._common_fields | {"messages": PROBE_MESSAGES, "max_tokens": 1, "logprobs": True}
         fields |= self._endpoint.select_accepted_fields(request, {"top_logprobs": MAX_TOP_TOKENS})
         try:
             reply = self._endpoint.probe(request | _restrict_to([PROBE_WRONG_ANSWER]), read_chat_reply)
@@ -278,8 +303,8 @@ class EndpointJudge(ModelJudge):
         )
 
 
-def _hash_request(url: str, request: Json) -> str:
-    return hashlib.sha256(f"{url}\n{json.dumps(request, sort_keys=True)}".encode()).hexdigest()
+def _hash_request(recipient: str, request: Json) -> str:
+    return hashlib.sha256(f"{recipient}\n{json.dumps(request, sort_keys=True)}".encode()).hexdigest()
 
 
 def _build_messages(question: Question) -> list[dict[str, Json]]:
@@ -303,6 +328,12 @@ def _build_content_part(item: str | Image.Image) -> dict[str, Json]:
 def _restrict_to(answers: Sequence[str]) -> dict[str, Json]:
     """Return the request field with which vLLM restricts a reply to one of the answers."""
     return {"structured_outputs": {"choice": list(answers)}}
+
+
+def _check_chat_reply(choice: Json) -> Json:
+    """Return a choice unchanged. Raise RequestError if it is not a chat completion."""
+    read_chat_reply(choice)
+    return choice
 
 
 def _read_text(choice: Json, *, thinks: bool = False, length_option: str = "max_tokens") -> str:
@@ -333,57 +364,3 @@ def _is_valid_answer(cached: Json, answers: Sequence[str]) -> bool:
     if not all(isinstance(log_prob, float) and log_prob <= 0 for log_prob in cached.values()):
         return False
     return math.isfinite(max(cached.values()))
-
-
-class AnswerCache:
-    """An SQLite cache of valid answers by the hash of their request, which processes can share.
-
-    If the database fails while in use, the cache logs one warning and the judge keeps answering.
-
-    Args:
-        path: the database file.
-    """
-
-    def __init__(self, path: Path) -> None:
-        schema = "create table if not exists answers (key text primary key, answer text not null)"
-        self._database = Database(path, schema, "a judge's answers")
-        self._warned = False
-
-    def get(self, key: str) -> Json:
-        """Look up the answer to a request.
-
-        Returns:
-            The stored value, or None if it is missing or not JSON.
-        """
-        row = self._execute("read", "select answer from answers where key = ?", key)
-        if row is None:
-            return None
-        try:
-            return json.loads(row[0])
-        except (ValueError, TypeError, RecursionError):
-            return None
-
-    def put(self, key: str, answer: Json) -> None:
-        """Store the answer to a request.
-
-        Args:
-            key: the hash of the request.
-            answer: the log-probability of each valid answer, or a free-form text.
-        """
-        self._execute("stored", "insert or replace into answers values (?, ?)", key, json.dumps(answer))
-
-    def _execute(self, verb: str, statement: str, *values: str) -> Json:
-        """Run a statement and return its first row, or None. `verb` describes the action in the warning."""
-        try:
-            with self._database.transaction() as connection:
-                return connection.execute(statement, values).fetchone()
-        except StorageError as error:
-            if not self._warned:
-                logger.warning(
-                    "judge: answers cannot be %s in %s: %s; set its option `cache` to another file",
-                    verb,
-                    self._database.path,
-                    error.__cause__,
-                )
-            self._warned = True
-            return None

@@ -13,7 +13,8 @@ from raftdiff.runtime.network.endpoint import RequestError
 
 from .judge import Answer
 
-UNKNOWN_LOG_PROB = -9999.0  # what servers report for minus infinity, or if they do not have the value
+VERY_UNLIKELY = -9999.0  # what OpenAI and vLLM report in place of a very low log-probability
+VERY_UNLIKELY_GAP = 14.0  # such an answer counts as this many nats below all other tokens, to keep margins in scale
 MIN_UNLISTED_PROB = 1e-6  # the listed probabilities may add up to 1 by rounding
 MAX_UNLISTED_RATIO = 0.1  # of the probability that the unlisted answers may have, to that of the listed ones
 
@@ -79,6 +80,15 @@ def has_log_probs(choice: Json) -> bool:
         return False
 
 
+def read_first_top_tokens(choice: Json) -> dict[str, float]:
+    """Return the log-probabilities of the likely first tokens of a reply. Empty if the server lists no valid ones."""
+    try:
+        listed = {top["token"]: _to_float(top["logprob"]) for top in choice["logprobs"]["content"][0]["top_logprobs"]}
+    except (KeyError, IndexError, TypeError, OverflowError):
+        return {}
+    return {str(token): log_prob for token, log_prob in listed.items() if VERY_UNLIKELY < log_prob <= 0}
+
+
 def read_listed_answers(choice: Json, text: str, answers: Sequence[str]) -> ListedAnswers:
     """Read the distribution of the first token of a reply's text, whichever token the model chose there.
 
@@ -104,13 +114,15 @@ def read_listed_answers(choice: Json, text: str, answers: Sequence[str]) -> List
     if not all(log_prob <= 0 for _, log_prob in top_tokens):
         raise RequestError("a log-probability in the reply is above 0 or not a number")
 
+    known = [log_prob for _, log_prob in top_tokens if log_prob > VERY_UNLIKELY]
     log_probs: dict[str, float] = {}
     for token, log_prob in top_tokens:
-        if token in answers:
+        if token in answers and log_prob > VERY_UNLIKELY:
             log_probs[token] = min(0.0, float(np.logaddexp(log_probs.get(token, -math.inf), log_prob)))
-    known = [log_prob for _, log_prob in top_tokens if log_prob > UNKNOWN_LOG_PROB]
-    if not known or any(log_prob <= UNKNOWN_LOG_PROB for log_prob in log_probs.values()):
-        raise RequestError("the log-probability of an answer is unknown (minus infinity or -9999)")
+    very_unlikely = {token for token, _ in top_tokens if token in answers} - log_probs.keys()
+    if not known or (very_unlikely and not log_probs):
+        raise RequestError("no answer has a log-probability above -9999")
+    log_probs |= dict.fromkeys(sorted(very_unlikely), min(known) - VERY_UNLIKELY_GAP)
     unlisted_prob = max(1 - sum(math.exp(log_prob) for log_prob in known), MIN_UNLISTED_PROB)
     return ListedAnswers(answers=answers, log_probs=log_probs, cutoff=min(known), remainder=math.log(unlisted_prob))
 

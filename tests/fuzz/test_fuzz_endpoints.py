@@ -226,8 +226,9 @@ def compute_reference_grade(response: Response) -> float:
         if token in GRADES:
             weights[token] = min(1.0, weights.get(token, 0.0) + probability)
     listed = {token for token, _ in entries if token in GRADES}
-    if not listed or listed != set(weights):
+    if not weights:
         return math.nan
+    weights |= dict.fromkeys(listed - set(weights), min(probability for _, probability in known) * math.exp(-14))
 
     if unlisted := set(GRADES) - listed:
         probabilities = [probability for _, probability in known]

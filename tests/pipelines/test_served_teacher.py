@@ -8,6 +8,7 @@ import signal
 import socket
 import threading
 from collections.abc import Sequence
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ from raftdiff.pipelines.language.policy import LanguagePolicy
 from raftdiff.pipelines.language.served import SEED_RANGE, ServedModel
 from raftdiff.runtime.processes.interrupts import Interrupted
 from raftdiff.storage.samples import SampleStore
+from support.hosted_models import HOSTED_MODELS
 from support.server import answer_probe, permit_key, serve_replies
 from support.timeouts import HANG_TIMEOUT_S
 from support.tiny_runs import RecordingDisplay
@@ -105,6 +107,34 @@ def get_sampling_settings(settings: dict[str, Any]) -> dict[str, Any]:
     return {name: settings[name] for name in ("temperature", "top_p", "stop")}
 
 
+@pytest.mark.parametrize(
+    ("model", "expected"),
+    [
+        ("openai-reasoning", {"max_completion_tokens": 300, "seed": 3}),
+        ("gemini", {"max_tokens": 300, "temperature": 0.7, "top_p": 0.9}),
+        ("claude", {"max_tokens": 300, "temperature": 0.7, "seed": 3}),
+    ],
+)
+def test_hosted_teacher_gets_the_fields_that_it_accepts(tmp_path, caplog, model, expected):
+    texts = cycle([" good", " red"])
+    with serve_replies(HOSTED_MODELS[model](lambda request: next(texts)), answer_probes=False) as (server, url):
+        config = make_served_config(tmp_path, url, sampling={"temperature": 0.7, "top_p": 0.9})
+        config = config.model_copy(update={"sampling": config.sampling.model_copy(update={"max_new_tokens": 300})})
+        student = LanguagePolicy.from_config(make_served_config(tmp_path, url), make_tiny_language_model())
+        [sample] = ServedModel(config, student).sample(PROMPTS[:1], [3])
+    assert sample.invalid_reason is None
+    assert server.requests[-1] == {"model": "m", "messages": PROMPTS[0].to_messages(), **expected}
+    assert ("rejects top_p" in caplog.text) == ("top_p" not in expected)
+
+
+def test_null_in_extra_leaves_a_field_out(tmp_path):
+    extra = {"seed": None, "max_completion_tokens": 900}
+    with serve_replies(HOSTED_MODELS["openai-reasoning"](lambda request: "good"), answer_probes=False) as (server, url):
+        config = make_served_config(tmp_path, url, server={"extra": extra}, sampling={"samples_per_prompt": 1})
+        make_teacher(config).sample(PROMPTS[:1], [3])
+    assert all("seed" not in request and request["max_completion_tokens"] == 900 for request in server.requests)
+
+
 def test_conversation_is_sent_without_template_of_student(tmp_path):
     messages = [{"role": "system", "content": "one"}, {"role": "user", "content": "two"}]
     student = make_tiny_language_model(template=TEMPLATE)
@@ -146,6 +176,7 @@ def test_server_defaults_are_overridden_unless_configured(tmp_path):
     assert request["top_k"] == -1
     assert request["min_p"] == 0.1
     assert request["chat_template_kwargs"] == {"enable_thinking": False}
+    assert request["reasoning_effort"] == "none"
 
 
 @pytest.mark.integration
@@ -199,6 +230,7 @@ def test_transient_fault_is_retried(tmp_path, fault):
         (make_reply(" \n"), "empty completion"),
         (make_reply(" good", "content_filter"), "the server ended the completion: content_filter"),
         (make_reply("<think>bad", "length"), "raise sampling.max_new_tokens"),
+        (make_reply(None, "length"), "raise sampling.max_new_tokens"),
         (make_reply(" good" * 60), "context of 48"),
     ],
 )

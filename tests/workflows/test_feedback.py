@@ -188,7 +188,7 @@ def test_endpoint_labels_store_costs_but_no_api_key(run, tmp_path, monkeypatch):
         labeled = run_cli("feedback", run, "--principles", "image/overall", "--judge", "endpoint", *flags)
     assert "chose the same position in 24 of 24 pairs" in labeled.err  # always A
     (line,) = (run / "feedback/labels/usage.jsonl").read_text().splitlines()
-    assert json.loads(line)["requests"] == 4 + 48  # with the probe
+    assert json.loads(line)["requests"] == 7 + 48  # with the probe
     assert json.loads(line)["cost"] == pytest.approx(48 * 101 / 1e6)
     assert all(b"very-secret" not in path.read_bytes() for path in run.rglob("*") if path.is_file())
 

@@ -12,8 +12,6 @@ if TYPE_CHECKING:
 
 THINK_START = "<think>"
 THINK_END = "</think>"
-DISABLE_THINKING = {"chat_template_kwargs": {"enable_thinking": False}}
-"""The request field with which vLLM, SGLang, llama.cpp and transformers make a model such as Qwen3 answer at once."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -24,6 +24,8 @@ import httpx2
 from raftdiff.config.key_hosts import format_key_advice, is_key_for
 from raftdiff.core.errors import ConfigError, EndpointError, escape_control_characters, truncate
 
+from .server_errors import PAYMENT_REQUIRED_STATUS, RATE_LIMIT_STATUS, ServerError, parse_seconds, read_server_error
+
 if TYPE_CHECKING:
     from raftdiff.config.schema import ServerConfig
     from raftdiff.core.types import Json
@@ -37,7 +39,8 @@ HEALTH_CHECK_TIMEOUT_S = 10.0
 MAX_RESPONSE_BYTES = 4 * 2**20  # the longest valid responses are texts of a few thousand tokens
 MAX_USAGE_TOKENS = 2**53  # in the usage of one response
 SERVER_DOWN_STATUSES = (502, 503)  # what a proxy returns for a server that is down
-REJECTION_STATUSES = (400, 422, 500)  # what servers return for a field or a value that they do not support
+REJECTION_STATUSES = (400, 403, 422, 500)  # for a field or a value that a server does not support or permit
+REQUEST_TIMEOUT_STATUS = 408
 MAX_LOGGED_REASONS = 3
 MIN_SECRET_LENGTH = 6  # characters; shorter keys, such as EMPTY, are placeholders for servers that accept any key
 
@@ -102,6 +105,7 @@ class Endpoint:
         requests: number of requests sent, including retries.
         prompt_tokens: total prompt tokens that the server has reported.
         completion_tokens: total completion tokens that the server has reported.
+        reported_model: the name of the model in the latest response. It may differ from the one that was asked for.
 
     Raises:
         ConfigError: the URL is not http(s), or the key has invalid characters or would be sent unencrypted.
@@ -144,6 +148,7 @@ class Endpoint:
         self.requests = 0
         self.prompt_tokens = 0
         self.completion_tokens = 0
+        self.reported_model = ""
 
     def post_batch(self, requests: Sequence[Request], read: Callable[[int, Json], T]) -> list[T | RequestError]:
         """Send requests concurrently and parse their responses. Failures are logged with their most frequent reasons.
@@ -158,7 +163,7 @@ class Endpoint:
 
         Raises:
             ConfigError: the server rejects the key, or does not know the model or the URL.
-            EndpointError: the server is unreachable.
+            EndpointError: the server is unreachable, out of quota, or stays at its rate limit.
         """
 
         def read_body(index: int, body: bytes) -> T:
@@ -180,7 +185,7 @@ class Endpoint:
 
         Raises:
             ConfigError: the server rejects the key, or does not know the model or the URL.
-            EndpointError: the server is unreachable.
+            EndpointError: the server is unreachable, out of quota, or stays at its rate limit.
         """
         (error,) = _run_in_thread(self._request_all([request], lambda index, body: None))
         return error
@@ -202,30 +207,13 @@ class Endpoint:
             return answer
         server = f"the {self._server_name} at {self.url}"
         if answer.status in REJECTION_STATUSES:
-            raise RejectedProbeError(f"{server} rejects a test request ({answer}){self._advice}{self._key_advice}")
+            key_advice = "" if answer.status == 403 else self._key_advice  # the reason has it already
+            raise RejectedProbeError(f"{server} rejects a test request ({answer}){self._advice}{key_advice}")
         raise EndpointError(f"{server} fails on a test request ({answer}): fix it, or change {self._setting}")
 
-    def select_accepted_fields(self, request: Request, fields: Request) -> dict[str, object]:
-        """Find out which extensions of OpenAI's API can be sent. Some servers ignore unknown ones, others reject them.
-
-        Args:
-            request: a cheap JSON body, which is sent once with each field.
-            fields: the fields to try. Those that `request` already has are skipped.
-
-        Returns:
-            The fields that the server did not reject.
-
-        Raises:
-            ConfigError: the server rejects the key, or does not know the model or the URL.
-            EndpointError: the server is unreachable, or gives no valid response.
-        """
-        accepted = {}
-        for name, value in fields.items():
-            if name not in request:
-                with suppress(RejectedProbeError):
-                    self.probe({**request, name: value}, lambda choice: None)
-                    accepted[name] = value
-        return accepted
+    def _build_body(self, request: Request) -> Request:
+        """Return what is sent for a request."""
+        return request
 
     async def _request_all(
         self, requests: Sequence[Request], read: Callable[[int, bytes], T]
@@ -252,12 +240,20 @@ class Endpoint:
                         last_error = error
                     # A URL that has never responded is more likely wrong than temporarily down.
                     is_wrong_url = last_error.unreachable and not self._has_responded
-                    if not last_error.retryable or is_wrong_url or attempt == self._server.retries:
+                    # A limit per minute may outlast any number of short waits, so only the deadline ends those.
+                    waits_for_limit = last_error.status == RATE_LIMIT_STATUS and self._server.retries > 0
+                    is_last_attempt = attempt >= self._server.retries and not waits_for_limit
+                    if not last_error.retryable or is_wrong_url or is_last_attempt:
                         break
                     jitter = random.uniform(0.75, 1.25)  # spreads out requests that failed at the same time
                     backoff_s = self._server.backoff_s * 2**attempt * jitter
                     await asyncio.sleep(min(max(backoff_s, last_error.after), MAX_WAIT_S))
         except TimeoutError:
+            if last_error is not None and last_error.status == RATE_LIMIT_STATUS:
+                raise EndpointError(
+                    f"the {self._server_name} at {self.url} stayed at its rate limit for {self._server.deadline_s:g} s "
+                    f"({last_error}): lower its concurrency, or resume later"
+                ) from None
             if last_error is None or not last_error.unreachable:
                 last_error = _RequestTimeoutError(f"no answer within {self._server.deadline_s:g} s")
         assert last_error is not None
@@ -283,7 +279,7 @@ class Endpoint:
         self.requests += 1
         response = None
         try:
-            async with client.stream("POST", self.url, json=request) as response:
+            async with client.stream("POST", self.url, json=self._build_body(request)) as response:
                 self._has_responded = True
                 await self._check_response(response, request)
                 body = await _read_body(response)
@@ -296,6 +292,8 @@ class Endpoint:
             raise RequestError(reason, retryable=True, unreachable=response is None) from None
         if len(body) > MAX_RESPONSE_BYTES:
             raise RequestError(f"the reply is longer than {MAX_RESPONSE_BYTES >> 20} MiB")
+        if error_in_body := read_server_error(body):  # OpenRouter sends the status before the model has answered
+            raise self._build_error(error_in_body.status or 500, body, request)
         return body
 
     def _parse_response(self, body: bytes) -> Json:
@@ -303,11 +301,13 @@ class Endpoint:
         try:
             response = json.loads(body)
             choice = self._redact(response["choices"][0])
+            model = self._sanitize(str(response.get("model") or ""))
             usage = response.get("usage") or {}
             prompt_tokens = _parse_token_count(usage.get("prompt_tokens"))
             completion_tokens = _parse_token_count(usage.get("completion_tokens"))
         except (ValueError, KeyError, IndexError, TypeError, AttributeError, OverflowError, RecursionError):
             raise RequestError("the reply is not a completion", retryable=True) from None
+        self.reported_model = model
         self.prompt_tokens += prompt_tokens
         self.completion_tokens += completion_tokens
         return choice
@@ -321,28 +321,27 @@ class Endpoint:
             if is_encoded:
                 raise RequestError(f"the reply is encoded as {encoding!r}, although the request asked for no encoding")
             return
-        if status in (401, 403):
-            problem = f"asks for a key (HTTP {status}){self._key_advice}"
-            if not self._key_advice:
-                problem = f"rejects the key (HTTP {status}): set {self._server.api_key_env}"
-            raise ConfigError(f"the {self._server_name} at {self.url} {problem}")
-        if is_encoded:
-            detail = f"encoded as {encoding!r}"
-        else:
-            body = await _read_body(response)
-            detail = body.decode("utf-8", errors="replace")
-        detail = self._sanitize(detail)[:200]
+        body = f"encoded as {encoding!r}".encode() if is_encoded else await _read_body(response)
+        raise self._build_error(status, body, request, parse_seconds(response.headers.get("retry-after", "")))
+
+    def _build_error(self, status: int, body: bytes, request: Request, retry_after_s: float = 0.0) -> Exception:
+        """Return a RequestError, or an error that ends the batch if its other requests would fail too."""
+        server = f"the {self._server_name} at {self.url}"
+        detail = self._sanitize(body.decode("utf-8", errors="replace"))[:200]
+        error = read_server_error(body) or ServerError()
+        if status == 401 and self._key_advice:
+            return ConfigError(f"{server} asks for a key (HTTP 401){self._key_advice}")
+        if status == 401:
+            return ConfigError(f"{server} rejects the key (HTTP 401): set {self._server.api_key_env}")
         if status == 404:
             model = f" or the model {request['model']!r}" if "model" in request else ""
-            raise NotFoundError(
-                f"the {self._server_name} at {self.url} does not know this URL{model} "
-                f"(HTTP 404: {detail}){self._advice}"
-            )
-        retry_after = response.headers.get("retry-after", "")
-        raise RequestError(
-            f"HTTP {status}: {detail}",
-            retryable=status == 429 or status >= 500,
-            after=float(retry_after) if retry_after.isdecimal() else 0.0,
+            return NotFoundError(f"{server} does not know this URL{model} (HTTP 404: {detail}){self._advice}")
+        if status == PAYMENT_REQUIRED_STATUS or error.is_out_of_quota:
+            return EndpointError(f"{server} has no quota left for you (HTTP {status}: {detail}): raise it, and resume")
+        return RequestError(
+            f"HTTP {status}: {detail}{self._key_advice if status == 403 else ''}",
+            retryable=status in (REQUEST_TIMEOUT_STATUS, RATE_LIMIT_STATUS) or status >= 500,
+            after=max(retry_after_s, error.delay_s),
             unreachable=status in SERVER_DOWN_STATUSES,
             status=status,
         )

@@ -69,14 +69,14 @@ def measure(width: int, output: Path) -> dict[str, int]:
     pipeline.unet = UNet2DConditionModel.from_config(pipeline.unet.config, block_out_channels=widths)
     run = build(config, pipeline=pipeline)
     context = run.create_context(StopRequest())
-    trainer = run.get_learner(context).trainer
+    learner = run.get_learner(context)
     reports = [publish_base(run, context, evaluate_base(run, context))]
-    for parameter in trainer.parameters:
+    for parameter in learner.weights.parameters:
         parameter.grad = torch.zeros_like(parameter)
-    trainer.optimizer.step()
-    trainer.optimizer.zero_grad()
+    learner.optimizer.torch_optimizer.step()
+    learner.gradients.zero_grad()
 
-    weights = sum(parameter.nbytes for parameter in trainer.parameters)
+    weights = sum(parameter.nbytes for parameter in learner.weights.parameters)
     save = measure_peak(lambda: save_checkpoint(run, context, 0, 0, reports))
     return {"weights": weights, "save": save}
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from .common import parse_args, print_table
 from .time_to_gain import REPOSITORY, install_old_version
 
-ROUND_STAGES = ("sample", "score", "train", "curvature", "drift", "agreement")
+ROUND_STAGES = ("sample", "score", "train", "curvature", "drift", "agreement", "log-ratio")
 PLAN = """
 import json
 from raftdiff.config.loading import load_preset

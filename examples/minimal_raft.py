@@ -36,9 +36,9 @@ def train(config: raftdiff.RunConfig, output: Path) -> raftdiff.PolicyEvaluation
             with learner.use_ema():
                 samples = raftdiff.sample_candidates(policy, run.prompts, config, round, noise_level, history=history)
             groups = raftdiff.score_groups(samples, run.rewards, config, history=history)
-            metrics = learner.update(groups, history=history)  # select, compute the gradients, step
+            metrics = learner.update(groups, history=history)  # penalize, select, compute the gradients, step
             print(f"round {round}:", ", ".join(f"{name} {value:.3g}" for name, value in metrics.items()))
-        with learner.use_ema():
+        with learner.use_average():
             policy.export(output)
             return raftdiff.evaluate(policy, run.rewards, run.held_out, config)
 

@@ -128,7 +128,7 @@ def paired_difference(left: Result, right: Result, metric: str) -> Interval:
 def drift(result: Result) -> np.ndarray:
     """Distance of each held-out sample from that of the base with the same prompt and seed, [N]: for images the root
     mean square of pixels (0 to 1), for texts the fraction of bigrams that differ."""
-    return np.array(read_outcome("", load_config(result.folder / "config.yaml")).drift)
+    return np.array(read_outcome("", load_config(result.folder / "config.yaml")).distance)
 
 
 def drift_difference(left: Result, right: Result) -> Interval:

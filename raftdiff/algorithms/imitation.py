@@ -18,12 +18,12 @@ from typing import NamedTuple, cast
 import torch
 from pydantic.dataclasses import dataclass
 
-from raftdiff.config.schema import RunConfig, UnitInterval
+from raftdiff.config.schema import NonNegativeFloat, RunConfig, UnitInterval
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.policy import ImagePolicy, Policy
 from raftdiff.core.types import Batch, Example, Group, Sample, ScoredSample, TrainingNoise
 from raftdiff.functional.losses import signed_denoising_loss, weighted_loss
-from raftdiff.functional.selection import Key, find_tied_for_last, pair_by_gap, reward_key
+from raftdiff.functional.selection import Key, find_tied_for_last, pair_by_gap
 from raftdiff.runtime.devices.memory import to_device
 
 logger = logging.getLogger(__name__)
@@ -60,6 +60,10 @@ class Imitation(Algorithm):
     baseline: bool = False
     """Images only. Also train away from worse samples of the same prompt, so that selecting at random has no expected
     gradient. Runs on images turn it on unless they have a teacher or no sample to spare. `false` is the paper's."""
+    kl_weight: NonNegativeFloat = 0.0
+    """Weight of the KL penalty in the ranking. Double it for a milder LoRA, and halve it for a stronger one. For images
+    it is relative to the spread of the rewards (docs/recipe.md#staying-near-the-base-model). For texts it is in units
+    of the reward per nat."""
     reference_weight: UnitInterval = 0.0
     """With `baseline`, how strongly each round is drawn back towards the base model, from 0 to 1. What the rewards do
     not keep asking for then fades, instead of adding up. Costs a forward pass of each loser. Runs with another
@@ -91,6 +95,11 @@ class Imitation(Algorithm):
         return (ImagePolicy,) if self.baseline else ()
 
     @property
+    def ranking_penalty(self) -> float:
+        """`kl_weight`. See `Algorithm.ranking_penalty`."""
+        return self.kl_weight
+
+    @property
     def old_passes(self) -> float:
         """One for the loser of a pair. See `Algorithm.old_passes`."""
         return 1 / 2 if self.baseline else 0
@@ -100,11 +109,9 @@ class Imitation(Algorithm):
         """One for the loser of a pair. See `Algorithm.reference_passes`."""
         return 1 / 2 if self.baseline and self.reference_weight else 0
 
-    def _drop_ties(
-        self, selected: Sequence[ScoredSample], groups: Sequence[Group], round: int, key: Key = reward_key
-    ) -> list[ScoredSample]:
+    def _drop_ties(self, selected: Sequence[ScoredSample], groups: Sequence[Group], round: int) -> list[ScoredSample]:
         """Drop the generated samples that were selected only because nothing was better, unless `keep_ties`."""
-        tied_ids = set() if self.keep_ties else find_tied_for_last(groups, key)
+        tied_ids = set() if self.keep_ties else find_tied_for_last(groups)
         kept = [scored for scored in selected if scored.sample.is_user_data or scored.sample.id not in tied_ids]
         if len(kept) < len(selected):
             message = "round %d: %d of %d selected samples are skipped, because they are tied for the lowest reward"

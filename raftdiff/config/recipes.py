@@ -12,8 +12,10 @@ from __future__ import annotations
 import math
 from typing import Any, cast
 
+from raftdiff.core.errors import ConfigError
+
 from .open_settings import fill_open_settings
-from .schema import RunConfig, list_kfac_obstacles
+from .schema import RunConfig, list_adamw_settings, list_kfac_obstacles
 
 Recipe = dict[str, Any]
 """Settings by dotted key. Each is a value, or a function that computes it from the `RunConfig`."""
@@ -21,6 +23,7 @@ Recipe = dict[str, Any]
 TARGET_DRIFTS = {"image": 0.1, "text": 0.03}
 DISTILLED_TARGET_DRIFT = 0.02  # the drift is relative to the denoising error, which is large for a distilled model
 KFAC_TARGET_DRIFT = 0.06
+KL_WEIGHT = 0.6  # of the natural-gradient step
 EARLY_STEP_FRACTION = 0.4  # later steps have the largest policy gradients, but their noise hardly changes the image
 MAX_ROLLOUT_STEPS = 10  # as in the published recipes for SD 3.5 (arXiv 2505.05470)
 
@@ -141,31 +144,50 @@ CONTRASTIVE: Recipe = {
     "training.timesteps": lambda config: "sampler" if config.sampling.is_distilled else "balanced",
     "sampling.rollout_steps": _limit_rollout_steps,  # the blur of few steps is in good and bad images, and cancels
 }
-_PULL_TO_BASE: Recipe = {"algorithm.options.reference_weight": 0.2}  # K-FAC does without this pass of the base model
 NATURAL_GRADIENT: Recipe = {
     "training.optimizer": "kfac",
-    "training.schedule": "agreement",
+    "training.schedule": "constant",  # the penalty and the average make the run converge
     "training.ema_decay": 0.0,
     "training.target_drift": lambda config: min(KFAC_TARGET_DRIFT, _choose_target_drift(config)),
     "training.epochs": 1,
 }
+KL_PENALTY: Recipe = {
+    "algorithm.options.kl_weight": lambda config: KL_WEIGHT if takes_natural_gradient(config) else 0.0
+}
+_PULL_TO_BASE: Recipe = {  # what keeps AdamW near the base model
+    "algorithm.options.reference_weight": lambda config: 0.0 if takes_natural_gradient(config) else 0.2
+}
+
+
+def takes_natural_gradient(config: RunConfig) -> bool:
+    """Return whether a run on pairs of images uses K-FAC: unless it needs, or learns more with, another optimizer.
+
+    Raises:
+        ConfigError: a setting of AdamW is all that speaks against K-FAC. It must not change the whole recipe unasked.
+    """
+    training = config.training
+    if training.optimizer is not None:
+        return training.optimizer == "kfac"
+    is_distilled = config.sampling.is_distilled and training.timesteps != "balanced"
+    if is_distilled or config.vote_reward or list_kfac_obstacles(config):
+        return False
+    if settings := list_adamw_settings(training):
+        raise ConfigError(
+            f"{', '.join(settings)}: the default optimizer, kfac, has no such setting; remove it, or set "
+            "training.optimizer to adamw"
+        )
+    return True
 
 
 def prefer_natural_gradient(recipe: Recipe, config: RunConfig) -> Recipe:
-    """Add `NATURAL_GRADIENT` to a contrastive recipe, unless the run needs or learns more with another optimizer."""
-    training = config.training
-    is_open = training.optimizer is None and training.learning_rate == "auto" and not list_kfac_obstacles(config)
-    is_distilled = config.sampling.is_distilled and training.timesteps != "balanced"
-    helps = not is_distilled and not config.vote_reward  # benchmarks/log.md, "The natural gradient"
-    if training.optimizer != "kfac" and not (is_open and helps):
-        return recipe
-    return {key: value for key, value in recipe.items() if key not in _PULL_TO_BASE} | NATURAL_GRADIENT
+    """Add `NATURAL_GRADIENT` to a contrastive recipe, if `takes_natural_gradient`."""
+    return recipe | NATURAL_GRADIENT if takes_natural_gradient(config) else recipe
 
 
 # -- raft, rest. Images have a baseline, unless the run has a teacher or no sample to spare. Texts have none ----------
 
 _TIES: Recipe = {"algorithm.options.keep_ties": lambda config: bool(config.algorithm.teacher)}
-_BASELINE: Recipe = CONTRASTIVE | _TIES | _PULL_TO_BASE | {"algorithm.options.baseline": True}
+_BASELINE: Recipe = CONTRASTIVE | _TIES | KL_PENALTY | _PULL_TO_BASE | {"algorithm.options.baseline": True}
 _NO_BASELINE: Recipe = _TIES | {"algorithm.options.baseline": False}
 
 RAFT_WITH_BASELINE = _BASELINE | {"algorithm.options.keep": _keep_half, "training.epochs": 2}

@@ -69,7 +69,16 @@ AUTO: Any = "auto"
 
 NO_REWARD_MESSAGE = "rewards: at least one reward needs a weight other than 0"
 MIN_PRODIGY_RATE = 0.1  # a lower `training.learning_rate` was probably meant for another optimizer
-BUILTIN_METRICS = ("reward", "diversity", "kl", "truncated", "prediction_norm", "best_of_group", "log_ratio", "drift")
+BUILTIN_METRICS = (
+    "reward",
+    "diversity",
+    "kl",
+    "truncated",
+    "prediction_norm",
+    "best_of_group",
+    "log_ratio",
+    "sample_distance",
+)
 """Metrics that are reported next to the rewards, so that a reward cannot have one of their names."""
 
 
@@ -442,7 +451,7 @@ class TrainingConfig(BaseConfig):
     learning_rate: LearningRate = "auto"
     """Learning rate before `schedule`. With `auto`, the run finds the rate at which a round reaches `target_drift`
     (docs/recipe.md#the-step-size). Prodigy multiplies it with the step size that it estimates, so `auto` is 1 there.
-    For `kfac`, it is the length of a step in the Fisher norm."""
+    `kfac` takes only `auto`."""
     target_drift: PositiveFloat | None = None
     """With `learning_rate: auto`, how far a round moves the model before `schedule` scales the rate. For images, this
     is the squared change of the prediction over the base model's squared error. For texts, it is the KL divergence per
@@ -466,11 +475,9 @@ class TrainingConfig(BaseConfig):
     micro_batch_size: PositiveInt | None = None
     """Samples in one forward pass of one process. If absent, `train`, `resume` and `align` take as many as `plan`
     expects to fit on the GPU; elsewhere it is the whole batch. It is halved if memory runs out."""
-    schedule: Literal["constant", "linear", "cosine", "inverse-sqrt", "agreement"] | None = None
+    schedule: Literal["constant", "linear", "cosine", "inverse-sqrt"] | None = None
     """Learning rate schedule over the whole run, after the warm-up. `inverse-sqrt` divides the rate by the root of the
-    round number, so it does not depend on the length of the run. `agreement`, for `kfac`, raises the rate by up to half
-    while new pairs ask for more of the change so far, and otherwise lowers it (docs/recipe.md#the-step-size). If
-    absent, the algorithm chooses."""
+    round number, so it does not depend on the length of the run. If absent, the algorithm chooses."""
     warmup_steps: Annotated[int, Field(ge=0)] = 0
     """Optimizer steps of linear warm-up at the start of the run."""
     weight_decay: NonNegativeFloat = 1e-2
@@ -502,7 +509,8 @@ class TrainingConfig(BaseConfig):
     FLUX.1 schnell and Z-Image-Turbo do not (docs/models.md)."""
     ema_decay: UnitInterval | None = None
     """Decay of an exponential moving average (EMA) of the adapter, which is then sampled, evaluated and exported
-    instead of the latest weights; 0 for none. If absent, the algorithm chooses (docs/recipe.md)."""
+    instead of the latest weights; 0 for none. Without it, `kfac` exports an average over its rounds. If absent, the
+    algorithm chooses (docs/recipe.md)."""
     save_every_steps: PositiveInt | None = None
     """Optimizer steps between checkpoints within a round. With it, the end of each round has one too."""
 
@@ -510,6 +518,11 @@ class TrainingConfig(BaseConfig):
     def follows_drift(self) -> bool:
         """Whether the run sets its learning rate by the drift of its rounds."""
         return self.learning_rate == "auto" and self.optimizer != "prodigy"
+
+    @property
+    def keeps_average(self) -> bool:
+        """Whether the run exports an average of the weights: the EMA, or with `kfac` one over all its rounds."""
+        return bool(self.ema_decay) or self.optimizer == "kfac"
 
     @property
     def max_batch_size(self) -> int:
@@ -556,7 +569,8 @@ class EvaluationConfig(BaseConfig):
     """Prompts of other kinds, on which the exported round is checked for losses and broken samples. If absent, up to 24
     general ones, unless the held-out prompts are packaged ones or have input images. `[]` for none."""
     accepted_losses: OneOrMany[str] = []
-    """Names of rewards that may fall. The verdict names their loss, but does not call the model over-optimized."""
+    """Names of rewards that may fall. Training does not protect them (docs/recipe.md#several-rewards). The verdict
+    names their loss, but does not call the model over-optimized."""
     held_out_rewards: RewardConfigList = []
     """Rewards that are measured but never trained on. If one falls while the trained reward rises, the reward is being
     hacked. With a negative `weight`, lower is better. Those with a `weight` of 0, and statistics such as `jpeg`, are
@@ -905,7 +919,7 @@ def _find_training_conflicts(config: RunConfig) -> Iterator[str]:
         and training.learning_rate < MIN_PRODIGY_RATE
     ):
         yield "training.learning_rate: prodigy multiplies it with a step size of its own; set it to 1"
-    if training.optimizer == "kfac" and (obstacles := list_kfac_obstacles(config)):
+    if training.optimizer == "kfac" and (obstacles := list_kfac_obstacles(config) + list_adamw_settings(training)):
         yield f"training.optimizer: kfac does not support {', '.join(obstacles)}; set it to adamw"
     if training.snr_gamma and training.loss_weighting == "velocity":
         yield "training.snr_gamma weights the plain loss; remove it, or set training.loss_weighting: plain"
@@ -914,15 +928,24 @@ def _find_training_conflicts(config: RunConfig) -> Iterator[str]:
 
 
 def list_kfac_obstacles(config: RunConfig) -> list[str]:
-    """List the settings that K-FAC would have to ignore. It trains only the B matrices of a LoRA on a denoiser."""
-    defaults = TrainingConfig()
+    """List the settings that need another optimizer than K-FAC, which trains only the B matrices of an image LoRA."""
     is_set = {
         "model.modality: text": config.model.modality == "text",
         f"adapter.method: {config.adapter.method}": config.adapter.method != "lora",
         "adapter.text_encoders": config.adapter.text_encoders,
-        "training.weight_decay": config.training.weight_decay not in (0, defaults.weight_decay),
-        "training.betas": config.training.betas != defaults.betas,
-        "training.max_grad_norm": config.training.max_grad_norm != defaults.max_grad_norm,
+        "a number in training.learning_rate": config.training.learning_rate != "auto",
+    }
+    return [setting for setting, applies in is_set.items() if applies]
+
+
+def list_adamw_settings(training: TrainingConfig) -> list[str]:
+    """List the given settings that have their usual meaning only with a step after each batch."""
+    defaults = TrainingConfig()
+    is_set = {
+        "training.warmup_steps": training.warmup_steps > 0,
+        "training.weight_decay": training.weight_decay not in (0, defaults.weight_decay),
+        "training.betas": training.betas != defaults.betas,
+        "training.max_grad_norm": training.max_grad_norm != defaults.max_grad_norm,
     }
     return [setting for setting, applies in is_set.items() if applies]
 

@@ -52,8 +52,6 @@ class Algorithm(ABC):
     """The policies that it can train: `ImagePolicy`, `TextPolicy` or both. Empty if it can train every `Policy`."""
     value_head: bool = False
     """Whether the policy needs a value head, for `TextPolicy.log_prob_and_value`."""
-    needs_log_ratio: bool = False
-    """Whether `select` reads `ScoredSample.log_ratio`."""
     noise_level: float | None = None
     """Noise level of stochastic sampling, for algorithms that train on trajectories: 1 for DDIM's eta, about 0.7 for
     flow matching. With None, no trajectories are kept."""
@@ -97,6 +95,19 @@ class Algorithm(ABC):
             is absent or `auto`. A value can also be a function that computes it from `config`.
         """
         return {}
+
+    @property
+    def ranking_penalty(self) -> float:
+        """The weight of the KL penalty in `ScoredSample.penalty`, which `selection.rank_group` subtracts.
+
+        It also sets how far the natural-gradient step may take the model (docs/recipe.md#staying-near-the-base-model).
+        """
+        return 0.0
+
+    @property
+    def needs_log_ratio(self) -> bool:
+        """Whether the penalty or `select` reads `ScoredSample.log_ratio`."""
+        return self.samples and self.ranking_penalty > 0
 
     @property
     def samples(self) -> bool:

@@ -1,8 +1,9 @@
 """Pure functions that select the samples of a round and compute their advantages and weights.
 
 The `select_*` functions take the scored samples of each prompt, as groups. All except the random control rank by a key,
-highest first, which is the reward by default. Samples without a reward, or whose key is not finite, are never selected.
-Ties go to the earlier group, then to the earlier sample. The result is ordered by group, and by rank within a group.
+highest first, which is by default the reward minus its penalty. Samples without a reward, or whose key is not finite,
+are never selected. Ties go to the earlier group, then to the earlier sample. The result is ordered by group, and by
+rank within a group.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import logging
 import math
 from collections.abc import Callable, Iterable, Sequence
 from itertools import cycle
-from typing import Literal
+from typing import Literal, cast
 
 import numpy as np
 import scipy  # loads its submodules on first use
@@ -25,21 +26,9 @@ StdScope = Literal["group", "batch"]
 
 
 def reward_key(scored: ScoredSample) -> float:
-    """Return the combined reward of a sample that has one, which is the default ranking key."""
+    """Return the combined reward of a sample that has one, minus its penalty. This is the default ranking key."""
     assert scored.reward is not None
-    return scored.reward
-
-
-def make_kl_regularized_key(beta: float) -> Key:
-    """Make the key of RAFT's KL-regularized ranking (arXiv 2304.06767).
-
-    Args:
-        beta: the weight of the log-ratio.
-
-    Returns:
-        A function that maps a sample to r - beta * log(p_current(y|x) / p_reference(y|x)).
-    """
-    return lambda scored: reward_key(scored) - beta * scored.log_ratio
+    return scored.reward - scored.penalty
 
 
 def rank_group(group: Group, key: Key = reward_key) -> list[ScoredSample]:
@@ -87,9 +76,9 @@ def _rank_groups(groups: Sequence[Group], key: Key = reward_key) -> list[ScoredS
     return ranked
 
 
-def _keep_top_k(samples: Sequence[ScoredSample], k: int, key: Key) -> list[ScoredSample]:
+def _keep_top_k(samples: Sequence[ScoredSample], k: int) -> list[ScoredSample]:
     """Return the best k samples in their original order."""
-    ranked_indices = sorted(range(len(samples)), key=lambda index: key(samples[index]), reverse=True)
+    ranked_indices = sorted(range(len(samples)), key=lambda index: reward_key(samples[index]), reverse=True)
     return [samples[index] for index in sorted(ranked_indices[:k])]
 
 
@@ -113,50 +102,49 @@ def find_tied_prompts(groups: Sequence[Group], examples: Sequence[Example]) -> t
 
 
 def _is_tied(group: Group) -> bool:
-    rewards = {reward_key(scored) for scored in group.scored}
+    rewards = {scored.reward for scored in group.scored}
     return len(group.samples) > 1 and len(rewards) == 1
 
 
-def find_tied_for_last(groups: Sequence[Group], key: Key = reward_key) -> set[str]:
-    """Find the samples that share the lowest key of their prompt, or of the whole round, with another sample.
+def find_tied_for_last(groups: Sequence[Group]) -> set[str]:
+    """Find the samples that share the lowest reward of their prompt, or of the whole round, with another sample.
 
     Returns:
         Their ids. These include all samples of a prompt whose samples score the same, unless it has only one.
     """
     tied_ids: set[str] = set()
-    for pool in [*(rank_group(group, key) for group in groups), _rank_groups(groups, key)]:
-        lowest = min(map(key, pool), default=math.nan)
-        last = [scored.sample.id for scored in pool if key(scored) == lowest]
+    for pool in [*map(rank_group, groups), _rank_groups(groups)]:
+        lowest = min((cast(float, scored.reward) for scored in pool), default=math.nan)
+        last = [scored.sample.id for scored in pool if scored.reward == lowest]
         if len(last) > 1:
             tied_ids.update(last)
     return tied_ids
 
 
-def select_best_per_group(groups: Sequence[Group], keep: int = 1, *, key: Key = reward_key) -> list[ScoredSample]:
+def select_best_per_group(groups: Sequence[Group], keep: int = 1) -> list[ScoredSample]:
     """Select the best samples of each prompt (RAFT's `local` selection).
 
     Args:
         groups: the scored samples of each prompt.
         keep: the number of samples to keep for each prompt.
-        key: the value to rank by.
 
     Returns:
         At most `keep` samples of each prompt.
     """
     selected = []
     for group in groups:
-        selected.extend(rank_group(group, key)[:keep])
+        selected.extend(rank_group(group)[:keep])
     return selected
 
 
-def select_best_overall(groups: Sequence[Group], keep: int, *, key: Key = reward_key) -> list[ScoredSample]:
+def select_best_overall(groups: Sequence[Group], keep: int) -> list[ScoredSample]:
     """Select the best `keep` samples of the whole round, regardless of their prompts (RAFT's `global` selection)."""
-    return _keep_top_k(_rank_groups(groups, key), keep, key)
+    return _keep_top_k(_rank_groups(groups), keep)
 
 
-def select_hybrid(groups: Sequence[Group], keep: int, *, key: Key = reward_key) -> list[ScoredSample]:
+def select_hybrid(groups: Sequence[Group], keep: int) -> list[ScoredSample]:
     """Select the best sample of each prompt, then the best `keep` of those (the RAFT authors' diffusion notebook)."""
-    return _keep_top_k(select_best_per_group(groups, key=key), keep, key)
+    return _keep_top_k(select_best_per_group(groups), keep)
 
 
 def select_pareto_front(groups: Sequence[Group]) -> list[ScoredSample]:

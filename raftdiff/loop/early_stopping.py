@@ -108,7 +108,7 @@ def _count_setbacks(reports: Sequence[RoundReport]) -> int:
 
 
 def compute_next_phase(run: Run, reports: Sequence[RoundReport], decision: Decision) -> Phase:
-    """Return the algorithm's phase in the next round, with a smaller step for each time that the run has gone back."""
+    """Return the algorithm's phase in the next round, which is milder for each time that the run has gone back."""
     last_round = reports[-1].round
     num_setbacks = _count_setbacks(reports)
     origin = decision.round if decision.action == "go back" else last_round
@@ -116,7 +116,8 @@ def compute_next_phase(run: Run, reports: Sequence[RoundReport], decision: Decis
     if decision.action == "go back":
         num_setbacks += 1
         phase = Phase(sampled_round=last_round + 1, state=phase.state)  # earlier samples did the harm, or are deleted
-    return replace(phase, lr_scale=SETBACK_FACTOR**num_setbacks * phase.lr_scale, undone_rounds=last_round - origin)
+    factor = SETBACK_FACTOR**num_setbacks
+    return replace(phase, lr_scale=factor * phase.lr_scale, kl_scale=1 / factor, undone_rounds=last_round - origin)
 
 
 def go_back(run: Run, context: Context, decision: Decision, phase: Phase) -> None:

@@ -76,7 +76,7 @@ def _evaluate_last_round(run: Run, context: Context, reports: Sequence[RoundRepo
 
 
 def _add_evaluations(run: Run, context: Context, report: RoundReport, base: RoundReport) -> RoundReport:
-    with run.get_learner(context).use_ema():
+    with run.get_learner(context).use_average():
         evaluations = evaluate_round(run, context, report.round, base.evaluations)
     return replace(report, evaluations=evaluations, costs=(*report.costs, *context.collect_costs()))
 

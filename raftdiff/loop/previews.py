@@ -30,6 +30,6 @@ def draw_previews(run: Run, context: Context, report: RoundReport) -> RoundRepor
     # A job without the trigger has the id of the one with it.
     jobs = [replace(job, id=f"preview-{column}") for column, job in enumerate(chosen)]
     store = SampleStore(config.paths.previews)
-    with context.stage(report.round, "preview", len(jobs)), run.get_learner(context).use_ema():
+    with context.stage(report.round, "preview", len(jobs)), run.get_learner(context).use_average():
         run_jobs(context, run.policy, jobs, store, report.round, guidance_scale=run.guidance_scale)
     return replace(report, costs=(*report.costs, *context.collect_costs()))

@@ -11,10 +11,8 @@ from raftdiff.runtime.devices.batches import explain_out_of_memory
 from raftdiff.runtime.devices.torch_state import default_torch_state
 from raftdiff.runtime.network.hub_kernels import block_hub_kernels
 from raftdiff.stages.context import Context
-from raftdiff.stages.log_ratios import add_log_ratios
 from raftdiff.stages.sampling import sample_candidates
 from raftdiff.stages.scoring import score_groups
-from raftdiff.stages.stored_scores import group_scored_samples
 from raftdiff.storage.metrics import read_metrics
 
 from .evaluation.interim import evaluate_base
@@ -97,7 +95,7 @@ def sample_round(run: Run, context: Context, plan: RoundPlan, history: RewardHis
     """Call `sample_candidates` with the run's store, unless the algorithm does not sample."""
     if not run.algorithm.samples:
         return []
-    with run.get_learner(context).use_ema():  # a run that averages its weights also samples with the average
+    with run.get_learner(context).use_ema():
         return sample_candidates(
             run.policy,
             run.prompts,
@@ -114,7 +112,7 @@ def sample_round(run: Run, context: Context, plan: RoundPlan, history: RewardHis
 
 def score_round(
     run: Run, context: Context, plan: RoundPlan, samples: Sequence[Sample], history: RewardHistory
-) -> list[Group]:
+) -> Sequence[Group]:
     """Call `score_groups` with the run's store, and add the data and log-ratios that the algorithm asks for."""
     if not samples:
         return []
@@ -124,9 +122,5 @@ def score_round(
     )
     if not run.algorithm.needs_log_ratio:
         return groups
-    round = plan.phase.sampled_round
-    scored_by_id = {scored.sample.id: scored for group in groups for scored in group.samples}
-    candidates = [scored_by_id[sample.id] for sample in (*samples, *data)]  # their order determines their noise
-    # A round that resumes has taken steps already, and must select what it selected before them.
-    with context.stage(round, "log-ratio", len(candidates)), run.get_learner(context).trainer.use_old_policy():
-        return group_scored_samples(add_log_ratios(context, run.policy, candidates, round))
+    with context.stage(plan.phase.sampled_round, "log-ratio", sum(len(group.scored) for group in groups)):
+        return run.get_learner(context).add_log_ratios(groups, plan.round, context.advance_or_stop)

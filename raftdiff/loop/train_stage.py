@@ -13,7 +13,7 @@ from raftdiff.functional.objectives import compute_base_moments
 from raftdiff.reward_models.scoring import compute_differentiable_reward
 from raftdiff.runtime.processes.distributed import any_process
 from raftdiff.stages.context import Context
-from raftdiff.training.trainer import ImageRewardFn
+from raftdiff.training.gradients import ImageRewardFn
 
 from . import time_limit
 from .budget import HELD_OUT_LOSS, count_rounds_per_checkpoint, ends_block
@@ -69,7 +69,9 @@ def update_policy(
     }
     with context.cost_tracker.stage("train"), context.stop.deferred():
         if run.algorithm.samples:
-            metrics = learner.update(groups, history=history, after_select=start_training, **options)
+            metrics = learner.update(
+                groups, history=history, after_select=start_training, has_log_ratios=True, **options
+            )
         else:
             metrics = learner.train(start_training(select_without_samples(run, plan)), **options)
     if run.held_out_data and not run.algorithm.pairs:

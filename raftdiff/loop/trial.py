@@ -222,18 +222,19 @@ def _restore_prompt_and_seed(example: Example, sample: Sample) -> Example:
 
 
 def _backpropagate(run: Run, example: Example) -> None:
-    """Compute and check the gradients of an example, with a trainer whose optimizer, scaler and EMA are discarded."""
+    """Compute and check the gradients of an example, with a learner that is then discarded."""
     config = run.config
     reward = None
     if run.algorithm.needs_reward_gradients:
         moments = {weighted.reward.name: UNIT_MOMENTS for weighted in run.rewards}
         reward = partial(compute_differentiable_reward, run.rewards, config.combine, moments)
-    trainer = Learner(run.policy, run.algorithm, config, accelerator=run.accelerator).trainer
+    gradients = Learner(run.policy, run.algorithm, config, accelerator=run.accelerator).gradients
+    gradients.reward = reward
     try:
         with run.policy.check_gradients():
-            trainer.backpropagate(example, reward)
+            gradients.backpropagate(example)
     finally:
-        trainer.optimizer.zero_grad(set_to_none=True)
+        gradients.zero_grad()
 
 
 @contextmanager

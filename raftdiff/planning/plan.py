@@ -336,7 +336,7 @@ class Plan:
             if isinstance(algorithm, Imitation) and algorithm.baseline:
                 skipped_passes = num_rows if uses_kfac else min(math.floor(batch_size), num_rows)
                 work["train"] += StageWork(passes=-skipped_passes)
-            if config.training.follows_drift:
+            if config.training.follows_drift or self._penalizes_images:
                 work["drift"] = self._count_drift_probe(num_steps, earlier)
             if uses_kfac:
                 num_updates = count_fisher_updates(is_first_step=not any("train" in plan.work for plan in earlier))
@@ -375,11 +375,18 @@ class Plan:
         base = self._count_evaluated_samples(each, num_scorings, is_base_model=True)
         return base + self._count_evaluated_samples(each, num_scorings, is_base_model=False)
 
+    @property
+    def _penalizes_images(self) -> bool:
+        """Whether each round needs the total drift for its KL penalty."""
+        return self.config.model.modality == "image" and self.algorithm.samples and self.algorithm.ranking_penalty > 0
+
     def _count_drift_probe(self, num_steps: int, earlier: Sequence[RoundPlan]) -> StageWork:
         """Count the passes of `DriftProbe`, at the start of a round and in each measurement."""
         modality = self.config.model.modality
         earlier_steps = sum(plan.work["train"].steps for plan in earlier if "train" in plan.work)
-        if self.config.training.optimizer == "kfac":
+        if not self.config.training.follows_drift:
+            num_measurements = earlier_steps = 0  # each round starts anew
+        elif self.config.training.optimizer == "kfac":
             num_measurements = USUAL_TRIALS if earlier_steps else USUAL_FIRST_TRIALS
         else:
             num_measurements = len(list_measured_steps(num_steps, earlier_steps)) + int(rescales_rounds(self.algorithm))
@@ -389,6 +396,8 @@ class Plan:
             passes: float = num_measurements * rows_per_measurement
             if not earlier_steps:  # the error and the start, which later rounds take from the one before
                 passes += 1 + rows_per_measurement
+                if self.config.training.optimizer == "kfac" or self._penalizes_images:
+                    passes += rows_per_measurement  # the reference of the total drift
         else:
             num_tokens = self.passes.get("train", 0) / self.algorithm.passes(1)
             passes = (1 + num_measurements) * num_jitters * num_tokens

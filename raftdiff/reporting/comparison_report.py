@@ -11,7 +11,7 @@ from .charts import Chart, Curve, draw_chart
 from .comparison import format_interval_note
 from .formatting import format_interval
 from .images import SampleView, pair_samples, view_sample
-from .outcomes import DRIFT, Comparison, RunOutcome, get_paired_metrics, group_by_method
+from .outcomes import DISTANCE, Comparison, RunOutcome, get_paired_metrics, group_by_method
 from .pages import render_page
 from .report import dump_redacted_settings
 from .tables import MetricRole, classify_gain, get_metric_roles
@@ -31,7 +31,7 @@ def write_comparison_report(comparison: Comparison) -> None:
         budget=config.budget,
         seeds=len(config.seeds),
         note=format_interval_note(comparison.methods),
-        metrics=[*get_paired_metrics(first_run).items(), (DRIFT, "")],
+        metrics=[*get_paired_metrics(first_run).items(), (DISTANCE, "")],
         lines=comparison.methods,
         interval=format_interval,
         classify_gain=classify_gain,

@@ -22,7 +22,7 @@ from .comparison import MethodResult
 from .tables import get_metric_roles
 
 REPORT_FILE = "compare.html"
-DRIFT = "drift"  # the name of `RunOutcome.drift` among the metrics
+DISTANCE = "sample_distance"  # the name of `RunOutcome.distance` among the metrics
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -80,7 +80,7 @@ class RunOutcome:
         }
 
     @cached_property
-    def drift(self) -> list[float]:
+    def distance(self) -> list[float]:
         """The `sample_distance` of each held-out sample from the base model's for the same prompt and seed, 0 to 1."""
         return [sample_distance(*read_tensors(pair)) for pair in zip(self.before, self.after, strict=True)]
 
@@ -149,8 +149,8 @@ def _summarize_method(method: str, runs: Sequence[RunOutcome]) -> MethodResult:
     after = []
     for run in runs:
         final_values = {name: run.last.per_sample[name] for name in metrics}
-        before.append({**run.base.per_sample, DRIFT: [0.0] * len(run.before)})
-        after.append({**final_values, DRIFT: run.drift})
+        before.append({**run.base.per_sample, DISTANCE: [0.0] * len(run.before)})
+        after.append({**final_values, DISTANCE: run.distance})
 
     curves = [_compute_learning_curve(run) for run in runs]
     mean_curve = [_average_rows(points) for points in zip(*curves, strict=False)]  # as long as the shortest run

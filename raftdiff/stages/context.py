@@ -143,6 +143,11 @@ class Context:
         """Count items that this process has finished, and as many for each of the others, which share the stage."""
         self.display.advance(count * self.accelerator.num_processes)
 
+    def advance_or_stop(self, count: int) -> None:
+        """Call `advance`, unless a stop was requested."""
+        self.stop.check()
+        self.advance(count)
+
     def stage(self, round: int, name: str, total: int) -> AbstractContextManager[None]:
         """Show the start of a stage, and return a context manager that adds the cost of its block to that stage."""
         self.display.stage(round, name, total)

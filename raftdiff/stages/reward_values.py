@@ -67,10 +67,6 @@ def compute_reward_values(
     context.accelerator.wait_for_everyone()  # no process writes before all have read
     context.display.advance(sum(len(samples) - len(scorer.missing_ids) for scorer in scorers))
 
-    def on_batch(num_scored: int) -> None:
-        context.stop.check()
-        context.advance(num_scored)
-
     # Stored scores do not affect the chunks, so a resumed run scores the same batches.
     local_samples = sorted(rank_slice(context.accelerator, valid), key=lambda sample: sample.size)
     local_samples += rank_slice(
@@ -80,7 +76,7 @@ def compute_reward_values(
         needed = [sample for sample in chunk if on_read or any(scorer.reads(sample) for scorer in scorers)]
         with prefetch(needed) as read:
             for scorer in scorers:
-                scorer.score_missing(chunk, read, on_batch)
+                scorer.score_missing(chunk, read, context.advance_or_stop)
             if on_read:
                 for start in range(0, len(chunk), batch_size):
                     on_read(read(chunk[start : start + batch_size]))

@@ -20,7 +20,7 @@ from raftdiff.core.types import Example, Sample
 COLOR_COST = 5.0  # in the Fisher matrix, a change of color or contrast counts this many times as large as it is
 MIN_EVIDENCE = 2.0  # in standard errors, that winners differ from losers in a color
 MIN_KEPT = 0.25  # of a pair's difference in color
-COLOR_PULL = 0.1  # of the change of a color since the first round (benchmarks/log.md, "The natural gradient")
+COLOR_PULL = 0.1  # of the change of a color since the first round
 
 
 def stress_colors(error: torch.Tensor, image: torch.Tensor) -> torch.Tensor:

@@ -3,7 +3,8 @@
 For an image model, the drift is the squared change of the guided prediction since the start of the round, divided by
 the base model's squared error at the same input. For a language model, it is the KL divergence per token since the
 start of the round. Neither depends on the algorithm, the parameterization of the model, or the rank, alpha and
-layers of the LoRA, so one target serves models whose best learning rates differ tenfold (docs/recipe.md).
+layers of the LoRA, so one target serves models whose best learning rates differ tenfold (docs/recipe.md). The total
+drift of an image model is the same measure since the reference model.
 
 In 16 bits, any change of the weights also changes the rounding errors, which can be as large as the drift of a whole
 round. Each input is then computed twice, with a small jitter. The true change is the same for both, but their
@@ -15,8 +16,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from functools import partial
-from typing import Protocol
+from functools import cached_property, partial
+from typing import Protocol, cast
 
 import torch
 from accelerate import Accelerator
@@ -27,10 +28,12 @@ from raftdiff.core.policy import FP32_ROUNDING, ImagePolicy, Policy, TextPolicy
 from raftdiff.core.types import Sample, TrainingNoise
 from raftdiff.functional.losses import kl_estimate, mean_square
 from raftdiff.runtime.devices.batches import AdaptiveBatcher, group_indices
+from raftdiff.runtime.processes.distributed import all_reduce_mean
 from raftdiff.runtime.processes.sharding import should_shard
 from raftdiff.storage.sample_shards import read_tensors
 
 from .step_size import NUM_NOISE_BANDS
+from .weights import TrainedWeights
 
 NUM_PROBE_SAMPLES = {"image": 4, "text": 16}  # on which the drift is measured
 JITTER = 0.05  # the standard deviation of the difference between the two noises of an image
@@ -51,11 +54,70 @@ class DriftProbe(Protocol):
         ...
 
 
+class DriftMeter:
+    """Measures the drift of each round. All processes get the same values despite rounding, and so take the same steps.
+
+    Args:
+        policy: the model that is trained.
+        weights: its trained weights.
+        base_samples: samples of the base model, of which a few are read at the first `start_round`.
+        timesteps: the `training.timesteps`.
+        batcher: splits the samples into forward passes.
+        accelerator: connects the processes.
+    """
+
+    def __init__(
+        self,
+        policy: Policy,
+        weights: TrainedWeights,
+        base_samples: Iterable[Sample],
+        timesteps: str,
+        *,
+        batcher: AdaptiveBatcher,
+        accelerator: Accelerator,
+    ):
+        self._policy = policy
+        self._weights = weights
+        self._base_samples = base_samples
+        self._timesteps = timesteps
+        self._batcher = batcher
+        self._accelerator = accelerator
+        self._probe: DriftProbe | None = None
+        self._measured_update: int | None = None  # the `num_updates` of the weights that the probe has seen last
+
+    @cached_property
+    def _samples(self) -> list[Sample]:
+        return choose_probe_samples(self._base_samples, self._policy.modality)
+
+    def start_round(self) -> None:
+        """Compare with the start of the round from now on. The last measurement is reused if it is of these weights."""
+        if self._probe is not None and self._measured_update == self._weights.num_updates:
+            self._probe.restart()
+            return
+        with self._weights.use_old():
+            self._probe = make_probe(self._policy, self._samples, self._batcher, self._timesteps)
+        self._measured_update = self._weights.num_updates if self._weights.old is None else None
+
+    def measure(self) -> float:
+        """Return the drift since `start_round`."""
+        assert self._probe is not None
+        self._measured_update = self._weights.num_updates
+        return all_reduce_mean(self._accelerator, self._probe.measure())
+
+    def get_total(self) -> float:
+        """Return the total drift of an image model, as of the last `start_round` or `measure`."""
+        return all_reduce_mean(self._accelerator, cast(ImageDriftProbe, self._probe).get_total())
+
+    def reset(self) -> None:
+        """Forget the last measurement, after other weights were loaded."""
+        self._probe = None
+
+
 def choose_probe_samples(base_samples: Iterable[Sample], modality: str) -> list[Sample]:
     """Take `NUM_PROBE_SAMPLES` evenly spaced samples among the valid ones. Raises ConfigError if there are none."""
     valid = [sample for sample in base_samples if sample.invalid_reason is None]
     if not valid:
-        raise ConfigError("training.learning_rate: auto needs valid samples of the base model: pass `base_samples`")
+        raise ConfigError("the drift is measured on valid samples of the base model: pass `base_samples`")
     count = NUM_PROBE_SAMPLES[modality]
     return [valid[row * len(valid) // count] for row in range(count)]
 
@@ -118,12 +180,24 @@ class ImageDriftProbe(DriftProbe):
     def measure(self) -> float:
         """Return the drift of the samples under the policy's current weights. See `DriftProbe.measure`."""
         self._latest = self._predict()
+        return self._compare_with(self._start)
+
+    def get_total(self) -> float:
+        """Return the drift of the last measurement since the reference model."""
+        return self._compare_with(self._reference)
+
+    @cached_property
+    def _reference(self) -> list[torch.Tensor]:
+        with torch.no_grad(), self._policy.reference():
+            return self._predict()
+
+    def _compare_with(self, predictions: Sequence[torch.Tensor]) -> float:
         drifts = []
-        for batch, start, latest in zip(self._batches, self._start, self._latest, strict=True):
+        for batch, start, latest in zip(self._batches, predictions, self._latest, strict=True):
             change = latest - start
             drifts.append((change[0] * change[-1]).flatten(1).mean(1) / batch.error_B)
         drift_N = torch.cat(drifts)
-        # The mean of the roots needs fewer samples than the median (benchmarks/log.md, "The drift probe").
+        # The mean of the roots needs fewer samples than the median.
         root_N = drift_N.sign() * drift_N.abs().sqrt()
         return float(root_N.nanmean().clamp(min=0).square())
 

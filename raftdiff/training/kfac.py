@@ -27,7 +27,7 @@ import torch
 from raftdiff.runtime.devices.batches import group_indices
 
 FACTOR_DECAY = 0.9  # of the earlier measurements, at each new one
-RELATIVE_DAMPING = 0.1  # of each factor, relative to its mean eigenvalue (benchmarks/log.md, "The natural gradient")
+RELATIVE_DAMPING = 0.1  # of each factor, relative to its mean eigenvalue
 EPS = 1e-6
 TINY = 1e-30
 

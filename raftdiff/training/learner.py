@@ -1,11 +1,11 @@
-"""The learning part of a round: select, compute the gradients, step (docs/recipe.md)."""
+"""The learning part of a round: penalize, select, compute the gradients, step (docs/recipe.md)."""
 
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,23 +16,32 @@ from accelerate import Accelerator
 from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.errors import ConfigError
+from raftdiff.core.errors import ConfigError, TrainingError
 from raftdiff.core.policy import ImagePolicy, Policy, TextPolicy
 from raftdiff.core.reward_history import RewardHistory
-from raftdiff.core.types import Example, Group, Phase, Sample
+from raftdiff.core.types import Example, Group, Phase, Sample, ScoredSample
 from raftdiff.functional.selection import find_tied_prompts
 from raftdiff.runtime.devices.batches import AdaptiveBatcher
 from raftdiff.runtime.devices.torch_state import default_torch_state
-from raftdiff.runtime.processes.distributed import all_reduce_mean
+from raftdiff.runtime.processes.sharding import gather_to_cpu
 from raftdiff.storage.learner_states import read_learner_state, write_learner_state
+from raftdiff.verdict.advice import format_settings, scale_step_size
 
-from .drift import DriftProbe, choose_probe_samples, make_probe, make_probe_batcher
-from .natural_gradient import NaturalGradientTrainer
+from .batch_optimizer import BatchOptimizer
+from .batches import RoundBatches
+from .drift import DriftMeter, make_probe_batcher
+from .gradients import GradientComputer, ImageRewardFn, is_finite
+from .log_ratios import SampleMapper, estimate_round_log_ratios
+from .natural_gradient import NaturalGradient
+from .optimizer import RoundOptimizer
+from .penalties import RewardGuard, penalize_log_ratios
 from .round_size import RoundSize, compute_round_size, get_min_steps
-from .step_size import StepSize, TrainingRound, compute_update_scale, rescales_rounds
-from .trainer import ImageRewardFn, Trainer, read_counters
+from .step_size import Schedule
+from .weights import TrainedWeights
 
 logger = logging.getLogger(__name__)
+
+MAX_CONSECUTIVE_SKIPS = 3  # the run stops after this many batches in a row without a finite loss and gradient
 
 
 class Learner:
@@ -40,29 +49,29 @@ class Learner:
 
     With the default recipe for images, a round does this:
 
-    1. The algorithm selects pairs of a better and a worse sample.
-    2. The gradients of their losses are added up, and preconditioned with K-FAC.
-    3. The *agreement* of these gradients with the earlier steps sets a target for the *drift*, the change of the
-       model's predictions.
-    4. The weights take one step, whose length meets that target.
+    1. A KL penalty lowers the reward of the samples that the LoRA has made more likely.
+    2. The algorithm selects pairs of a better and a worse sample.
+    3. The gradients of their losses are added up, and preconditioned with K-FAC.
+    4. The weights take one step, whose length meets a target for the *drift*, the change of the model's predictions.
+    5. The new weights join an average, which is what a run evaluates and exports.
 
     Other recipes take an AdamW step for each batch, at a learning rate that follows the drift.
 
-    Sample, evaluate and export inside `use_ema`, and do the rest outside. `examples/minimal_raft.py` is a whole loop.
+    Sample inside `use_ema`, evaluate and export inside `use_average`, and do the rest outside of both.
+    `examples/minimal_raft.py` is a whole loop.
 
     Args:
         policy: the model to train.
         algorithm: selects the examples, and provides the loss.
         config: the settings with the recipe filled in, as in `raftdiff.build(...).config`. This reads `training`,
-            `seed`, `rounds` and `sampling.batch_size`.
+            `seed`, `rounds`, `sampling.batch_size` and `evaluation.accepted_losses`.
         base_samples: samples of the base model, such as those of `sample_held_out`. The drift is measured on a few of
-            them. They are read in the first round, and not at all if `training.learning_rate` is a number.
+            them. They are read in the first round, if `training.learning_rate` is `auto` or images have a `kl_weight`.
         accelerator: connects the processes. All of them must make the same calls, with the same groups.
         batcher: splits the passes that measure the policy, if other stages share its batch size.
 
     Attributes:
         round: the number of the last round that has ended, or 0.
-        trainer: the optimizer, and the copies of the trained weights.
 
     Raises:
         ConfigError: the drift cannot be measured for this policy, or the optimizer does not suit it.
@@ -85,8 +94,6 @@ class Learner:
                 f"training.learning_rate: auto needs an ImagePolicy or a TextPolicy, and {type(policy).__name__} is "
                 "neither; set a number"
             )
-        if training.schedule == "agreement" and training.optimizer != "kfac":
-            raise ConfigError("training.schedule: agreement needs training.optimizer: kfac; remove one of the two")
         if algorithm.baseline and training.schedule is None:
             logger.warning("the settings of this Learner lack the default recipe: pass `raftdiff.build(config).config`")
         self.policy = policy
@@ -95,15 +102,25 @@ class Learner:
         self._config = training
         self._adapter = config.adapter
         self._seed = config.seed
-        self._uses_ema = False
-        self._accelerator = accelerator or Accelerator()
-        self._batcher = batcher or make_probe_batcher(config, self._accelerator)
-        trainer_class = NaturalGradientTrainer if training.optimizer == "kfac" else Trainer
-        self.trainer = trainer_class(policy, algorithm, training, seed=config.seed, accelerator=self._accelerator)
-        self._step_size = StepSize(training, policy.modality, config.rounds)
-        self._base_samples = base_samples
-        self._probe_samples: list[Sample] = []
-        self._probe: DriftProbe | None = None  # between rounds, if its last measurement is of the current weights
+        self._num_rounds = config.rounds
+        self._batch_size = config.sampling.batch_size
+        self._is_averaged = False
+        self._accelerator = accelerator = accelerator or Accelerator()
+        self._batcher = batcher or make_probe_batcher(config, accelerator)
+        self.weights = TrainedWeights(policy, training)
+        self.gradients = GradientComputer(
+            policy, algorithm, training, self.weights, seed=config.seed, accelerator=accelerator
+        )
+        self._meter = DriftMeter(
+            policy, self.weights, base_samples, training.timesteps, batcher=self._batcher, accelerator=accelerator
+        )
+        self.optimizer = self._build_optimizer()
+        self._guard = RewardGuard(config.evaluation.accepted_losses)
+        self._totals: dict[str, float] = {}  # the round's batches, skipped batches, and sums of metrics
+
+    def _build_optimizer(self) -> RoundOptimizer:
+        optimizer_class = NaturalGradient if self._config.optimizer == "kfac" else BatchOptimizer
+        return optimizer_class(self.gradients, self.weights, self._meter)
 
     def update(
         self,
@@ -113,6 +130,7 @@ class Learner:
         history: RewardHistory | None = None,
         round: int | None = None,
         after_select: Callable[[Sequence[Example]], Sequence[Example]] = lambda examples: examples,
+        has_log_ratios: bool = False,
         **options: Any,
     ) -> dict[str, float]:
         """Select examples from scored samples, and train on them for the next round.
@@ -124,6 +142,7 @@ class Learner:
             history: that of the earlier rounds, to which this adds the prompts that have tied.
             round: the round number, if it is not the one after `self.round`, as after loading an earlier state.
             after_select: gets the selected examples, and returns those to train on, for example with your own data.
+            has_log_ratios: whether the groups are the result of `add_log_ratios`.
             **options: further arguments of `train`, such as `after_step`.
 
         Returns:
@@ -138,10 +157,59 @@ class Learner:
             )
         round = self.round + 1 if round is None else round
         phase = phase or Phase(sampled_round=round)
+        if not has_log_ratios:
+            groups = self.add_log_ratios(groups, round)
+        guard = self._guard
+        if self.policy.modality == "image" and (self.algorithm.baseline or self.algorithm.pairs):
+            guard = guard if phase.improve else guard.observe(groups)
+            groups = guard.penalize(groups)
+        if kl_weight := phase.kl_scale * self.algorithm.ranking_penalty:
+            groups = penalize_log_ratios(groups, kl_weight, self._get_total_drift())
+
         examples = after_select(self.algorithm.select(groups, round=round, seed=self._seed, phase=phase))
         if history is not None:
             history.tied_prompts[round] = () if phase.improve else find_tied_prompts(groups, examples)
-        return self.train(examples, round=round, phase=phase, **options)
+        metrics = self.train(examples, round=round, phase=phase, **options)
+        self._guard = guard  # only now, because a round that resumes observes its groups again
+        return metrics
+
+    @default_torch_state()
+    def add_log_ratios(
+        self, groups: Sequence[Group], round: int, on_batch: Callable[[int], None] = lambda num_samples: None
+    ) -> Sequence[Group]:
+        """Estimate the `log_ratio` of each sample, if the algorithm needs it. `update` calls this.
+
+        Args:
+            groups: the scored samples.
+            round: the round number, which seeds the noise of images.
+            on_batch: called with the number of samples that this process has just finished.
+
+        Returns:
+            The groups, with the log-ratios of the samples that have a reward.
+        """
+        self._check_not_averaged()
+        if not self.algorithm.needs_log_ratio:
+            return groups
+        samples = [scored.sample for group in groups for scored in group.scored]
+        mapper = SampleMapper(
+            accelerator=self._accelerator, batcher=self._batcher, batch_size=self._batch_size, on_batch=on_batch
+        )
+        with self.weights.use_old():  # a round that resumes must select what it selected before its first steps
+            values = mapper.map(partial(estimate_round_log_ratios, self.policy, seed=self._seed, round=round), samples)
+        log_ratios = {sample.id: value for sample, value in zip(samples, values, strict=True)}
+
+        def add_log_ratio(scored: ScoredSample) -> ScoredSample:
+            return replace(scored, log_ratio=log_ratios.get(scored.sample.id, 0.0))
+
+        return [replace(group, samples=tuple(map(add_log_ratio, group.samples))) for group in groups]
+
+    @default_torch_state()
+    def _get_total_drift(self) -> float | None:
+        """Return the total drift at the start of the round, or None if the log-ratios have a unit without it."""
+        if not isinstance(self.policy, ImagePolicy):
+            return None
+        self._meter.start_round()
+        return self._meter.get_total()
 
     @default_torch_state()
     def train(
@@ -169,109 +237,76 @@ class Learner:
         Returns:
             The mean of each metric over the whole round, including the steps before `first_step`, and the counts
             `steps` and `skipped_steps`. A step is skipped if its loss or gradient is not finite. If the round has
-            steps, also its `step_scale`, and its `agreement` and `drift` if they were measured.
+            steps, also its `step_scale`, and its `drift` and `total_drift` if they were measured.
 
         Raises:
             TrainingError: three steps in a row were skipped.
             ConfigError: the device ran out of memory at micro-batch size 1, or the drift needs `base_samples`.
         """
-        self._check_outside_ema()
-        trainer = self.trainer
-        phase = phase or Phase(sampled_round=round)
+        self._check_not_averaged()
+        if not examples:
+            self.round = round
+            return {"steps": 0.0, "skipped_steps": 0.0}
         size = self.compute_round_size(len(examples))
-        num_steps = size.num_steps
-        current = TrainingRound(number=round, num_examples=len(examples), num_steps=num_steps, lr_scale=phase.lr_scale)
-        get_batch = trainer.prepare_round(examples, round, size, first_step=first_step)
-        if self._keeps_old_weights and (first_step == 0 or trainer.old is None):
-            trainer.keep_old_weights()
-        probe = self._start_probe() if num_steps and self._config.follows_drift else None
+        batches = RoundBatches(examples, size, seed=self._seed, round=round, by_prompt=self.policy.shares_prompts)
+        phase = phase or Phase(sampled_round=round)
+        schedule = Schedule(config=self._config, round=round, num_rounds=self._num_rounds, phase=phase)
+        if first_step == 0:
+            self._totals = {"steps": 0.0, "skipped_steps": 0.0}
+        self.gradients.start_round(batches, reward, resumes=first_step > 0)
+        self.optimizer.start_round(batches, resumes=first_step > 0)
 
-        for step in range(first_step, num_steps):
-            rates = self._step_size.get_learning_rates(current, step, trainer.steps_done)
-            metrics = trainer.step(get_batch(step), rates, round=round, step=step, reward=reward)
-            if probe is not None and self._step_size.controller is not None:
-                metrics["drift"] = self._follow_drift(current, step + 1, rates[0], probe)
-            after_step(step + 1, metrics)
-            if step + 1 == num_steps:
-                self._probe = probe
-            elif should_end(step + 1):
+        num_skips = 0
+        for index in range(first_step, len(batches)):
+            metrics = self.optimizer.train_batch(batches, index, schedule)
+            num_skips = 0 if is_finite(metrics) else num_skips + 1
+            for name, value in ({"skipped_steps": 1.0} if num_skips else metrics | {"steps": 1.0}).items():
+                self._totals[name] = self._totals.get(name, 0.0) + value
+            if num_skips >= MAX_CONSECUTIVE_SKIPS:
+                smaller_steps = format_settings(scale_step_size(self._config, self.policy.modality))
+                raise TrainingError(
+                    f"round {round}, step {index}: the gradient was not finite {MAX_CONSECUTIVE_SKIPS} times in a row; "
+                    f"set {smaller_steps}, or train in bf16 or fp32. The last checkpoint is intact"
+                )
+            after_step(index + 1, metrics)
+            if index + 1 < len(batches) and should_end(index + 1):
                 break
 
         self.round = round
-        metrics = trainer.end_round()
-        if num_steps and isinstance(trainer, NaturalGradientTrainer):
-            # Pairs that were trained on would always agree.
-            has_new_pairs = self.algorithm.samples and not phase.improve
-            metrics |= self._take_natural_step(trainer, current, probe, has_new_pairs=has_new_pairs)
-        return metrics | (self._step_size.summarize(current) if num_steps else {})
+        counts = {name: self._totals[name] for name in ("steps", "skipped_steps")}
+        means = {name: total / counts["steps"] for name, total in self._totals.items() if name not in counts}
+        return means | counts | self.optimizer.end_round(batches, schedule)
 
     def compute_round_size(self, num_examples: int) -> RoundSize:
         """Divide this many examples into the optimizer steps of a round."""
         return compute_round_size(self._config, num_examples, get_min_steps(self.algorithm, self.policy.modality))
 
+    def use_ema(self) -> AbstractContextManager[None]:
+        """Return a context manager in which the policy has the weights to sample with: any `training.ema_decay`."""
+        return self._use_averaged(self.weights.use_ema())
+
+    def use_average(self) -> AbstractContextManager[None]:
+        """Return a context manager in which the policy has the weights to evaluate and export.
+
+        These are the EMA, or with the natural-gradient step the average over the rounds, or else the latest weights.
+        """
+        return self._use_averaged(self.weights.use_average())
+
     @contextmanager
-    def use_ema(self) -> Iterator[None]:
-        """Context manager in which the policy has the average of its weights, if the recipe keeps one."""
-        was_using_ema = self._uses_ema
-        self._uses_ema = True
+    def _use_averaged(self, swap: AbstractContextManager[None]) -> Iterator[None]:
+        was_averaged = self._is_averaged
+        self._is_averaged = True
         try:
-            with self.trainer.use_ema():
+            with swap:
                 yield
         finally:
-            self._uses_ema = was_using_ema
+            self._is_averaged = was_averaged
 
-    def _check_outside_ema(self) -> None:
-        if self._uses_ema:
+    def _check_not_averaged(self) -> None:
+        if self._is_averaged:
             raise ConfigError(
-                "inside `use_ema`, the policy lacks its trained weights: update, save and load outside it"
+                "inside `use_ema` and `use_average`, the policy has other weights: update, save and load outside"
             )
-
-    # -- the step size --------------------------------------------------------------------------------------------
-
-    @property
-    def _keeps_old_weights(self) -> bool:
-        if isinstance(self.trainer, NaturalGradientTrainer):  # its weights stay as they are until the round ends
-            return False
-        return self.algorithm.baseline or self.algorithm.needs_log_ratio or self._config.follows_drift
-
-    def _take_natural_step(
-        self, trainer: NaturalGradientTrainer, current: TrainingRound, probe: DriftProbe | None, *, has_new_pairs: bool
-    ) -> dict[str, float]:
-        """End a round of K-FAC with its step. Return its `learning_rate`, and the `agreement` and `drift` if any."""
-        metrics = {}
-        if has_new_pairs and not math.isnan(trainer.agreement):
-            metrics["agreement"] = trainer.agreement
-            self._step_size.record_agreement(trainer.agreement)
-        scale = self._step_size.get_round_scale(current, trainer.steps_done)
-        measure_drift = None if probe is None else partial(self._measure_drift, probe)
-        metrics |= trainer.take_step(scale, measure_drift)
-        self._probe = probe
-        return metrics
-
-    def _measure_drift(self, probe: DriftProbe) -> float:
-        """Average the drift, so that all processes take the same step despite rounding."""
-        return all_reduce_mean(self._accelerator, probe.measure())
-
-    def _start_probe(self) -> DriftProbe:
-        """Return a probe that compares with the start of the round, which is that of the last round if possible."""
-        probe = self._probe
-        self._probe = None
-        if probe is not None:
-            probe.restart()
-            return probe
-        self._probe_samples = self._probe_samples or choose_probe_samples(self._base_samples, self.policy.modality)
-        with self.trainer.use_old_policy():
-            return make_probe(self.policy, self._probe_samples, self._batcher, self._config.timesteps)
-
-    def _follow_drift(self, current: TrainingRound, step: int, rate: float, probe: DriftProbe) -> float:
-        """Correct the rate after a step. After the last, scale the round to its target if the loss allows."""
-        drift = self._step_size.record_step(current, step, rate, partial(self._measure_drift, probe))
-        if step == current.num_steps and rescales_rounds(self.algorithm):
-            target = self._step_size.get_target_drift(current, self.trainer.steps_done)
-            self.trainer.rescale_round(compute_update_scale(drift, target), current.num_steps)
-            drift = self._measure_drift(probe)
-            self._step_size.record_rescaled_drift(drift)
-        return drift
 
     # -- state ----------------------------------------------------------------------------------------------------
 
@@ -279,15 +314,21 @@ class Learner:
         """Copy everything that training continues from to the CPU.
 
         Returns:
-            The tensors by name of `adapter`, `optimizer`, `counters`, `ema` if it is enabled, and within a round `old`
-            if it is kept. If they are sharded, all processes must call this, and only the main process gets them.
+            The tensors by name of `adapter`, `optimizer`, `counters`, `ema` if there is an average, and within a round
+            `old` if it is kept. If they are sharded, all processes must call this, and only the main one gets them.
         """
-        self._check_outside_ema()
-        state = self.trainer.state()
-        state["counters"]["round"] = torch.tensor(self.round)
-        for name, value in self._step_size.state().items():
-            state["counters"][f"step_size.{name}"] = torch.tensor(value, dtype=torch.float64)
-        return state
+        self._check_not_averaged()
+        numbers = {
+            "gradients": self.gradients.state(),
+            "optimizer": self.optimizer.get_numbers(),
+            "guard": self._guard.numbers,
+            "totals": self._totals,
+        }
+        counters = {"round": torch.tensor(self.round), "num_updates": torch.tensor(self.weights.num_updates)}
+        for owner, values in numbers.items():
+            counters |= {f"{owner}.{name}": torch.tensor(value, dtype=torch.float64) for name, value in values.items()}
+        optimizer = {name: gather_to_cpu(tensor) for name, tensor in self.optimizer.get_tensors().items()}
+        return self.weights.state() | {"optimizer": optimizer, "counters": counters}
 
     def load_state(self, state: Mapping[str, Mapping[str, torch.Tensor]]) -> None:
         """Restore the policy's adapter and the rest of the training state.
@@ -298,17 +339,25 @@ class Learner:
         Raises:
             WeightsError: the adapter does not fit the policy, or EMA is enabled and the state has no EMA weights.
         """
-        self._check_outside_ema()
+        self._check_not_averaged()
+        counters = state["counters"]
+
+        def read_numbers(owner: str) -> dict[str, float]:
+            names = [name for name in counters if name.startswith(f"{owner}.")]
+            return {name.removeprefix(f"{owner}."): float(counters[name]) for name in names}
+
         if "optimizer" in state:
-            self.trainer.load_state(state)
+            self.weights.load_state(state)
+            self.optimizer.load_state(state["optimizer"], read_numbers("optimizer"))
+            self.gradients.load_state(read_numbers("gradients"))
         else:
-            self.policy.load_adapter(state["adapter"])
-            self.trainer = type(self.trainer)(
-                self.policy, self.algorithm, self._config, seed=self._seed, accelerator=self._accelerator
-            )
-        self.round = int(state["counters"]["round"])
-        self._step_size.load_state(read_counters(state["counters"], "step_size."))
-        self._probe = None
+            self.weights.load_state({"adapter": state["adapter"], "ema": state["adapter"]})
+            self.optimizer = self._build_optimizer()
+        self.round = int(counters["round"])
+        self.weights.num_updates = int(counters.get("num_updates", 0))
+        self._guard = replace(self._guard, numbers=read_numbers("guard"))
+        self._totals = read_numbers("totals")
+        self._meter.reset()
 
     def save(self, path: str | Path) -> None:
         """Write `state` to a safetensors file, atomically. All processes must call this.

@@ -1,142 +1,53 @@
 """The step size of a run (docs/recipe.md#the-step-size).
 
-How far should a round go? `StepSize` multiplies the first round's step by a scale: that of the schedule, which for
-losses that compare good and bad images follows the agreement, and that of the phase, which halves after harm.
+How far should a round go? `get_scale` multiplies the first round's step by the scale of the schedule, and by that of
+the phase, which halves after harm. The drift grows with the square of the scale.
 
 Which learning rate gets it there? For optimizers that step after each batch, `DriftController` finds the rate at which
-a round with a scale of 1 has the target drift. The drift grows with the square of the scale.
+a round with a scale of 1 has the target drift.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Callable
+from dataclasses import dataclass
 
-from raftdiff.config.recipes import DEFAULTS, TARGET_DRIFTS
+from raftdiff.config.recipes import DEFAULTS
 from raftdiff.config.schema import TrainingConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
-from raftdiff.runtime.devices.optimizer import INITIAL_LEARNING_RATE, get_initial_learning_rate
+from raftdiff.core.types import Phase
+from raftdiff.runtime.devices.optimizer import INITIAL_LEARNING_RATE
 
 # -- how far a round should go ----------------------------------------------------------------------------------------
 
 NUM_NOISE_BANDS = 4  # of `training.timesteps: balanced`, each of which gets steps of the same size
-STEADY_AGREEMENT = 0.5  # keeps the scale at 1. Hard tasks have about this much while they are being learned
-AGREEMENT_GAIN = 0.12  # the change of the scale's logarithm for each further unit of agreement
-MIN_SCALE = 0.05  # from which a run can still recover
-MAX_SCALE = 1.5
-FULL_ROUND_EXAMPLES = 16  # fewer are less evidence, and get that fraction of the drift
-SETBACK_FACTOR = 0.5  # of the step size, each time that a run goes back
-
-
-def follow_agreement(scale: float, agreement: float) -> float:
-    """Move the scale of the step towards `agreement / STEADY_AGREEMENT`. The agreement is in standard errors.
-
-    At 0, the scale falls like 1 / round, so that noise does not add up. Below 0, the change so far does harm, and the
-    scale falls exponentially.
-    """
-    scale *= math.exp(AGREEMENT_GAIN * (agreement - STEADY_AGREEMENT * scale))
-    return min(max(scale, MIN_SCALE), MAX_SCALE)
+SETBACK_FACTOR = 0.5  # each time that a run goes back, it multiplies the step size and divides the KL penalty
 
 
 @dataclass(frozen=True, kw_only=True)
-class TrainingRound:
-    """What the step size depends on in a round."""
+class Schedule:
+    """The step size in one round of a run."""
 
-    number: int
-    num_examples: int
-    num_steps: int
-    lr_scale: float = 1.0
-    """That of the round's `Phase`."""
+    config: TrainingConfig
+    round: int
+    num_rounds: int
+    phase: Phase
 
-
-class StepSize:
-    """The learning rates of a run's optimizer steps.
-
-    Attributes:
-        controller: finds the learning rate. None if the settings state it, or if K-FAC searches for each step's.
-    """
-
-    def __init__(self, config: TrainingConfig, modality: str, rounds: int):
-        self._config = config
-        self._rounds = rounds
-        self._target_drift = config.target_drift or TARGET_DRIFTS[modality]
-        self._agreement_scale = 1.0
-        needs_controller = config.follows_drift and config.optimizer != "kfac"
-        self.controller = DriftController(MAX_SETTLED_GROWTH[modality]) if needs_controller else None
-
-    def record_agreement(self, agreement: float) -> None:
-        """Adapt the step of the present round."""
-        self._agreement_scale = follow_agreement(self._agreement_scale, agreement)
-
-    def get_scale(self, current: TrainingRound, progress_in_round: float = 0.5) -> float:
-        """Return the size of a round's steps, relative to those that reach `training.target_drift`."""
-        if self._config.schedule in ("linear", "cosine") and current.number > self._rounds:
-            raise ConfigError(
-                f"training.schedule: {self._config.schedule} ends after {self._rounds} rounds; raise `rounds`"
-            )
-        progress = (current.number - 1 + progress_in_round) / self._rounds
+    def get_scale(self, progress_in_round: float = 0.5) -> float:
+        """Return the size of the round's steps, relative to those that reach `training.target_drift`."""
+        name = self.config.schedule or DEFAULTS["training.schedule"]
+        if name in ("linear", "cosine") and self.round > self.num_rounds:
+            raise ConfigError(f"training.schedule: {name} ends after {self.num_rounds} rounds; raise `rounds`")
+        progress = (self.round - 1 + progress_in_round) / self.num_rounds
         scales = {
             "constant": 1.0,
             "linear": 1 - progress,
             "cosine": 0.5 * (1 + math.cos(math.pi * progress)),
-            "inverse-sqrt": 1 / math.sqrt(current.number),
-            "agreement": self._agreement_scale * math.sqrt(min(1.0, current.num_examples / FULL_ROUND_EXAMPLES)),
+            "inverse-sqrt": 1 / math.sqrt(self.round),
         }
-        return current.lr_scale * scales[self._config.schedule or DEFAULTS["training.schedule"]]
-
-    def get_learning_rates(self, current: TrainingRound, step: int, steps_done: int) -> tuple[float, float]:
-        """Return the rates of the model and its text encoders after `step` steps of the round, `steps_done` in all."""
-        scale = self.get_scale(current, step / current.num_steps) * self._get_warmup_scale(steps_done)
-        if self.controller is not None:
-            rate = scale * self.controller.get_learning_rate(current.num_steps)
-            return rate, rate
-        rate = get_initial_learning_rate(self._config)
-        return scale * rate, scale * (self._config.text_encoder_learning_rate or rate)
-
-    def _get_warmup_scale(self, steps_done: int) -> float:
-        return min(1.0, (steps_done + 1) / (self._config.warmup_steps + 1))
-
-    def record_step(self, current: TrainingRound, step: int, rate: float, measure_drift: Callable[[], float]) -> float:
-        """Pass a finished step to the controller, and return its last drift. See `DriftController.step`."""
-        assert self.controller is not None
-        self.controller.step(step, current.num_steps, rate, self._target_drift, measure_drift)
-        return self.controller.drift
-
-    def record_rescaled_drift(self, drift: float) -> None:
-        """Report this drift for the round, whose change was rescaled. The learning rate is not affected."""
-        assert self.controller is not None
-        self.controller.drift = drift
-
-    def get_round_scale(self, current: TrainingRound, steps_done: int) -> float:
-        """Return the scale of a whole round, with the warm-up."""
-        return self.get_scale(current) * self._get_warmup_scale(steps_done)
-
-    def get_target_drift(self, current: TrainingRound, steps_done: int) -> float:
-        """Return the drift that a round should end with."""
-        return self.get_round_scale(current, steps_done) ** 2 * self._target_drift
-
-    def summarize(self, current: TrainingRound) -> dict[str, float]:
-        """Return the `step_scale` of a finished round, and the `drift` that the controller has measured."""
-        metrics = {"step_scale": self.get_scale(current)}
-        if self.controller is not None:
-            metrics["drift"] = self.controller.drift
-        return metrics
-
-    def state(self) -> dict[str, float]:
-        """Return the numbers that a checkpoint saves."""
-        state = asdict(self.controller) if self.controller else {}
-        return state | {"agreement_scale": self._agreement_scale, "target_drift": self._target_drift}
-
-    def load_state(self, state: Mapping[str, float]) -> None:
-        """Restore a `state`. What it lacks starts anew, as when the learning rate has changed to `auto`."""
-        values = dict(state)
-        self._agreement_scale = values.pop("agreement_scale", 1.0)
-        saved_target = values.pop("target_drift", self._target_drift)
-        if self.controller is not None:
-            self.controller = replace(DriftController(self.controller.max_settled_growth), **values)
-            self.controller.scale_target(self._target_drift / saved_target)
+        return self.phase.lr_scale * scales[name]
 
 
 # -- which learning rate gets it there --------------------------------------------------------------------------------

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from typing import cast
 
 import numpy as np
 
@@ -38,9 +39,12 @@ def scale_step_size(training: TrainingConfig, modality: str, factor: float = 1 /
     return settings
 
 
-def suggest_smaller_steps(config: RunConfig, reports: Sequence[RoundReport]) -> dict[str, object]:
-    """Return the settings for smaller steps than in these rounds, which may have halved them by going back."""
+def suggest_milder_run(config: RunConfig, reports: Sequence[RoundReport]) -> dict[str, object]:
+    """Return the settings for a milder run than these rounds, which may have become milder by going back."""
     training = config.training
+    if training.optimizer == "kfac" and (kl_weight := cast(float, config.algorithm.options.get("kl_weight"))):
+        scale = max((report.phase.kl_scale for report in reports), default=1.0)
+        return {"algorithm.options.kl_weight": STEP_FACTOR * scale * kl_weight}  # the step does not set where it ends
     if drift := _find_drift_below_target(config, reports):
         training = training.model_copy(update={"target_drift": drift})
     # The Improve steps of ReST lower the rate in the next run too.

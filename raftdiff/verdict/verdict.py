@@ -22,8 +22,8 @@ from .advice import (
     format_settings,
     suggest_accepting_losses,
     suggest_longer_texts,
+    suggest_milder_run,
     suggest_more_training,
-    suggest_smaller_steps,
     suggest_training_size,
 )
 from .choice import correct_for_choice
@@ -267,7 +267,7 @@ def _classify(evidence: History, round: int, history: History) -> Finding:
     if finding.kind != "healthy":
         if not (risen and fallen) or finding.recommendation == NEEDS_BLIND_TEST:
             return finding
-        advice = f"It has traded {', '.join(fallen)} for {', '.join(risen)}. {_advise_smaller_steps(history, round)}"
+        advice = f"It has traded {', '.join(fallen)} for {', '.join(risen)}. {_advise_milder_run(history, round)}"
         return finding._replace(advice=advice)
     remarks = []
     if fallen:
@@ -303,7 +303,7 @@ def _classify_gain(evidence: History, round: int, history: History) -> Finding:
         advice = "Compare the samples in the report, or add a reward to judge them."
         return Finding("inconclusive", "no reward or held-out pair measures whether it is better", advice, NO_OBJECTIVE)
     if objection := _find_objection(evidence, round):
-        return objection._replace(advice=objection.advice or _advise_smaller_steps(history, round))
+        return objection._replace(advice=objection.advice or _advise_milder_run(history, round))
 
     gain = evidence.compare(evidence.objective, round)
     reason = describe_gain(evidence, gain)
@@ -472,7 +472,7 @@ def _advise_without_run(evidence: History, round: int, finding: Finding) -> str:
 def _advise_on_fault(evidence: History, round: int, fault: Fault, history: History) -> str:
     if _has_gained_by_length(evidence, round):
         return _advise_on_truncation(history)
-    advice = _advise_smaller_steps(history, round)
+    advice = _advise_milder_run(history, round)
     if fault.kind != "collapsed":
         return f"{advice} {advise_on_trade(history.config, fault)}".strip()
     ratio = compute_diversity_ratio(evidence.evaluations[round], evidence.base)
@@ -480,11 +480,11 @@ def _advise_on_fault(evidence: History, round: int, fault: Fault, history: Histo
     return f"{advice} If the task has only a few right answers, set {setting} instead."
 
 
-def _advise_smaller_steps(history: History, round: int) -> str:
-    """Advise smaller steps than those of this round, and of any later one with a fault."""
+def _advise_milder_run(history: History, round: int) -> str:
+    """Advise a milder run than up to this round, and up to any later one with a fault."""
     last_harm = max([round, *(other for other in history.rounds if find_fault(history, other))])
-    settings = suggest_smaller_steps(history.config, history.until(last_harm).reports)
-    return f"For smaller steps, start a new run with {format_settings(settings)}."
+    settings = suggest_milder_run(history.config, history.until(last_harm).reports)
+    return f"For a smaller change, start a new run with {format_settings(settings)}."
 
 
 def _has_gained_by_length(history: History, round: int) -> bool:
@@ -538,7 +538,7 @@ def _suggest_remedy(history: History, *, may_gain: bool) -> str:
             return f"In round {round}, {gain}, but most texts are truncated. {_advise_on_truncation(history)}"
 
     if faulty_rounds:
-        remedy = f"Some rounds did harm. {_advise_smaller_steps(history, faulty_rounds[-1])}"
+        remedy = f"Some rounds did harm. {_advise_milder_run(history, faulty_rounds[-1])}"
     elif _has_only_ties(history):
         remedy = (
             "All samples of a prompt get the same score, so there is nothing to learn from. If that is the best "

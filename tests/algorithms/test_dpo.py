@@ -19,6 +19,7 @@ import torch
 
 from raftdiff.algorithms.dpo import Dpo
 from raftdiff.assembly.checks import build_algorithm
+from raftdiff.config.recipes import KL_WEIGHT
 from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError, DataError
@@ -136,8 +137,8 @@ def test_pair_and_reference_share_noise_draw():
 @pytest.mark.parametrize(
     ("modality", "options", "expected"),
     [
-        ("image", {}, make_dpo(beta=20, relative=True, pairing="quartiles")),
-        ("image", {"beta": 10}, make_dpo(beta=10, relative=True, pairing="quartiles")),
+        ("image", {}, make_dpo(beta=20, relative=True, pairing="quartiles", kl_weight=KL_WEIGHT)),
+        ("image", {"beta": 10}, make_dpo(beta=10, relative=True, pairing="quartiles", kl_weight=KL_WEIGHT)),
         ("image", {"beta": 1000, "relative": False}, make_dpo(beta=1000)),
         ("image", {"relative": False}, make_dpo(beta=2500)),
         ("text", {}, make_dpo(beta=0.1, nll_weight=1)),
@@ -260,7 +261,7 @@ def test_options_are_converted_to_field_types():
     def dpo(**options: Any) -> Algorithm:
         return build_algorithm(RunConfig.model_validate({"algorithm": {"name": "dpo", "options": options}}))
 
-    expected = make_dpo(beta=100.0, relative=True, pairing="quartiles")
+    expected = make_dpo(beta=100.0, relative=True, pairing="quartiles", kl_weight=KL_WEIGHT)
     assert dpo(beta="1e2") == dpo(beta=100) == expected  # what YAML makes of 1e2 is text
 
 

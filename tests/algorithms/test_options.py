@@ -47,7 +47,7 @@ def test_nan_option_is_rejected(name: str):
         ("raft", {"selection": "hybrid", "hybrid_keep": 4, "keep": 2}, "keep is 2"),
         ("raft", {"hybrid_keep": 4}, "remove it for the other selections"),
         ("raft", {"selection": "pareto", "keep": 2}, "pareto keeps whole fronts"),
-        ("raft", {"selection": "pareto", "kl_weight": 1.0}, "pareto keeps whole fronts"),
+        ("raft", {"selection": "pareto", "keep": 2}, "pareto keeps whole fronts"),
         ("raft", {"hybrid_keep": 0}, "option 'hybrid_keep': Input should be greater than or equal to 1"),
         ("raft", {"min_reward": math.inf}, "option 'min_reward': Input should be a finite number"),
         ("dpo", {"beta": 0.0}, "option 'beta': Input should be greater than 0"),

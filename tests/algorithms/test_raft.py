@@ -17,7 +17,7 @@ from support.algorithms import make_raft
 from support.tiny_runs import PointPolicy
 
 
-def make_group(text: str, *rewards: float | None, log_ratios: tuple[float, ...] = ()) -> Group:
+def make_group(text: str, *rewards: float | None, penalties: tuple[float, ...] = ()) -> Group:
     """The samples of the prompt `text`; the k-th has the id `text-k`."""
     prompt = Prompt(text=text)
     return Group(
@@ -27,7 +27,7 @@ def make_group(text: str, *rewards: float | None, log_ratios: tuple[float, ...] 
                 sample=Sample(id=f"{text}-{k}", prompt=prompt, seed=k),
                 scores={},
                 reward=reward,
-                log_ratio=log_ratios[k] if log_ratios else 0.0,
+                penalty=penalties[k] if penalties else 0.0,
             )
             for k, reward in enumerate(rewards)
         ),
@@ -71,13 +71,15 @@ def test_random_control_depends_only_on_round_and_seed():
     assert any(select(raft, GROUPS, round=round, seed=3) != first for round in range(2, 10))
 
 
-def test_kl_beta_changes_selection_and_requires_log_ratio():
-    # 5 - .5 * 8 = 1 loses to 3 - .5 * 1 = 2.5
-    drifted = [make_group("a", 1.0, 5.0, 3.0, log_ratios=(0.0, 8.0, 1.0))]
-    assert select_ids(make_raft(), drifted) == ["a-1"] and not make_raft().needs_log_ratio
-    assert select_ids(make_raft(kl_weight=0.5), drifted) == ["a-2"] and make_raft(kl_weight=0.5).needs_log_ratio
-    assert select_ids(make_raft(kl_weight=0.5, selection="global"), drifted) == ["a-2"]
-    assert select_ids(make_raft(kl_weight=0.5, selection="hybrid", hybrid_keep=1), drifted) == ["a-2"]
+@pytest.mark.parametrize("options", [{}, {"selection": "global"}, {"selection": "hybrid", "hybrid_keep": 1}])
+def test_penalty_changes_the_ranking_but_not_the_filter(options):
+    penalized = [make_group("a", 1.0, 5.0, 3.0, penalties=(0.0, 4.0, 0.5))]
+    assert select_ids(make_raft(min_reward=3.0, **options), penalized) == ["a-2"]
+
+
+def test_only_a_penalized_ranking_needs_log_ratios():
+    assert make_raft(kl_weight=0.5).needs_log_ratio
+    assert not make_raft().needs_log_ratio
     assert not make_raft(kl_weight=0.5, selection="random").needs_log_ratio
 
 

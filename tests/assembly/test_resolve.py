@@ -40,6 +40,10 @@ def test_option_in_a_recipe_has_no_default_in_its_class_but_the_papers(algorithm
     recipe = algorithm_class.recipe(recipes.fill_rounds(RunConfig(algorithm=algorithm, **settings)))
     # These have the papers' values in the class, which must never reach a run.
     paper_options = {"raft": ["baseline", "keep", "keep_ties"], "rest": ["baseline", "keep_ties"]}.get(algorithm, [])
+    if "model" not in settings:  # what keeps an image model near its base
+        paper_options += {"dpo": ["kl_weight"]}.get(
+            algorithm, ["kl_weight", "reference_weight"] if paper_options else []
+        )
     in_both = recipe.keys() & list_default_options(algorithm_class).keys()
     assert in_both == {f"algorithm.options.{name}" for name in paper_options}
 

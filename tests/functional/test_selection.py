@@ -13,7 +13,6 @@ from raftdiff.core.types import Group, Prompt, Sample, ScoredSample
 from raftdiff.functional.losses import weighted_loss
 from raftdiff.functional.selection import (
     centered_advantages,
-    make_kl_regularized_key,
     reward_key,
     select_above_global,
     select_above_interpolation,
@@ -30,7 +29,7 @@ from raftdiff.functional.selection import (
 )
 
 
-def make_group(text: str, *rewards: float | None, log_ratios: tuple[float, ...] = ()) -> Group:
+def make_group(text: str, *rewards: float | None, penalties: tuple[float, ...] = ()) -> Group:
     """The samples of the prompt `text`; the k-th has the id `text-k`."""
     prompt = Prompt(text=text)
     return Group(
@@ -40,7 +39,7 @@ def make_group(text: str, *rewards: float | None, log_ratios: tuple[float, ...] 
                 sample=Sample(id=f"{text}-{k}", prompt=prompt, seed=k),
                 scores={},
                 reward=reward,
-                log_ratio=log_ratios[k] if log_ratios else 0.0,
+                penalty=penalties[k] if penalties else 0.0,
             )
             for k, reward in enumerate(rewards)
         ),
@@ -103,20 +102,16 @@ def test_empty_or_unscored_groups_select_nothing():
         assert select_above_threshold(groups, 0.0) == select_random_per_group(groups, round=0, seed=0) == []
 
 
-def test_kl_regularized_ranking_penalizes_drift():
-    # beta = .25: 2 - .25 * 6 = .5 for k = 0, and 1 - .25 * 1 = .75 for k = 1; beta = .125: 1.25 and .875.
-    drifted = [make_group("a", 2.0, 1.0, log_ratios=(6.0, 1.0))]
-    assert get_ids(select_best_per_group(drifted)) == ["a-0"]
-    assert get_ids(select_best_per_group(drifted, key=make_kl_regularized_key(0.125))) == ["a-0"]
-    assert get_ids(select_best_per_group(drifted, key=make_kl_regularized_key(0.25))) == ["a-1"]
-    assert get_ids(select_best_overall(drifted, 1, key=make_kl_regularized_key(0.25))) == ["a-1"]
-    assert get_ids(select_hybrid(drifted, 1, key=make_kl_regularized_key(0.25))) == ["a-1"]
+def test_ranking_subtracts_the_penalty():
+    assert get_ids(select_best_per_group([make_group("a", 2.0, 1.0, penalties=(0.75, 0.125))])) == ["a-0"]
+    penalized = [make_group("a", 2.0, 1.0, penalties=(1.5, 0.25))]
+    assert get_ids(select_best_per_group(penalized)) == ["a-1"]
+    assert get_ids(select_best_overall(penalized, 1)) == ["a-1"]
+    assert get_ids(select_hybrid(penalized, 1)) == ["a-1"]
 
 
-def test_nonfinite_log_ratio_excludes_sample():
-    assert get_ids(
-        select_best_per_group([make_group("a", 5.0, 1.0, log_ratios=(math.nan, 0.0))], key=make_kl_regularized_key(1.0))
-    ) == ["a-1"]
+def test_nonfinite_penalty_excludes_sample():
+    assert get_ids(select_best_per_group([make_group("a", 5.0, 1.0, penalties=(math.nan, 0.0))])) == ["a-1"]
 
 
 def test_prompt_offset_affects_only_global_selection():

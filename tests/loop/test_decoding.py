@@ -130,7 +130,7 @@ def test_run_decodes_each_image_once(tmp_path, decodings, features):
         patch.setattr("raftdiff.stages.context.MAX_REPORT_TIME_FRACTION", 1e-9)  # a report after round 1 only
         result = run_rounds(replace(run, cache=None))
 
-    assert "agreement" in result.reports[3].training
+    assert "total_drift" in result.reports[3].training
     assert "drift" in result.reports[2].training
     counts = {stage: count for stage, count in counts_by_stage.items() if stage[0] in (1, 2) and count}
     del counts[1, "score held-out"]  # it includes the images of the report

@@ -102,7 +102,7 @@ def compute_step_gradient(samples: int, batch_size: int) -> dict[str, list[float
     )
     learner = make_learner(policy, make_raft(), settings, seed=1)
     metrics = learner.train(chosen, round=1)
-    (moments,) = learner.trainer.optimizer.state.values()
+    (moments,) = learner.optimizer.torch_optimizer.state.values()
     return {"gradient": (moments["exp_avg"] / 0.1).tolist(), "loss": [metrics["loss"]]}
 
 
@@ -373,4 +373,4 @@ def test_all_processes_have_the_agreement_of_a_single_one(tmp_path):
     run_distributed(work)
     first, second = (json.loads((tmp_path / rank).read_text()) for rank in "01")
     assert first == second
-    assert first["agreement"] == pytest.approx(expected["agreement"], abs=0.05)
+    assert first["total_drift"] == pytest.approx(expected["total_drift"], rel=0.05)

@@ -15,7 +15,7 @@ from raftdiff.functional.seeds import choose_image_sizes
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.planning.probe import build_measured_plan
 from raftdiff.storage.samples import SampleStore
-from raftdiff.training.trainer import Trainer
+from raftdiff.training.gradients import GradientComputer
 from support.data import write_preferences
 from support.processes import assert_same_samples, run_distributed
 from support.tiny_runs import (
@@ -97,7 +97,7 @@ def test_fsdp_ranks_make_equal_passes(monkeypatch):
 
     def passes(process: int) -> list[list[int]]:
         processes = SimpleNamespace(process_index=process, num_processes=3)
-        return Trainer._micro_batches(SimpleNamespace(accelerator=processes, micro_batch_size=2), sizes)
+        return GradientComputer._micro_batches(SimpleNamespace(accelerator=processes, micro_batch_size=2), sizes)
 
     # The second turn has both sizes, and the third has no row for the last process.
     assert [passes(process) for process in range(3)] == [[[0], [3], [6]], [[1], [4], [7]], [[2], [5], [8]]]

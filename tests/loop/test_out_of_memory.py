@@ -72,7 +72,13 @@ def make_language_run(output: Path) -> Run:
 
 
 RUNS = {"image": make_image_run, "text": make_language_run}
-COMMON_STAGES = ["evaluate_base", "sample_round", "add_log_ratios", "Trainer._step", "evaluate_if_due"]
+COMMON_STAGES = [
+    "evaluate_base",
+    "sample_round",
+    "Learner.add_log_ratios",
+    "GradientComputer.compute",
+    "evaluate_if_due",
+]
 STAGES = {
     "image": [
         *COMMON_STAGES,

@@ -183,11 +183,11 @@ def test_ema_follows_a_rescaled_round(tmp_path, monkeypatch):
 
 
 @pytest.mark.integration
-def test_report_shows_the_rate_the_drift_and_the_agreement(plain_run):
+def test_report_shows_the_rate_and_both_drifts(plain_run):
     report = plain_run.report_path.read_text()
     assert "training: learning_rate" in report
     assert "training: drift" in report
-    assert "training: agreement" in report
+    assert "training: total_drift" in report
 
 
 @pytest.mark.parametrize("modality", ["image", "text"])

@@ -295,7 +295,7 @@ def test_compare_uses_equal_token_budget(tmp_path):
 
     comparison = compare_methods(config, rewards={"goodness": FunctionReward(goodness, "goodness")})
     assert all(outcome.sum_costs()["passes"] >= 300 for outcome in comparison.outcomes)
-    moved = comparison.methods[0].gains["drift"]
+    moved = comparison.methods[0].gains["sample_distance"]
     assert 0 < moved.mean <= 1
     page = (config.folder / "compare.html").read_text(encoding="utf-8")
     assert "<blockquote" in page and "x-axis: kl" in page

@@ -811,4 +811,4 @@ def test_multi_epoch_round_caches_reference_and_resume_is_exact():
     assert whole.policy.passes == 3 * 3 * tokens + once
     resumed.load_state(states[5])
     resumed.train(pairs, round=1, first_step=5)
-    assert all(map(torch.equal, resumed.trainer.parameters, whole.trainer.parameters))
+    assert all(map(torch.equal, resumed.weights.parameters, whole.weights.parameters))

@@ -72,13 +72,13 @@ def test_demo_counts_match_hand_computed_values():
     assert first["score"] == StageWork(images=64, scorings=256)
     # 32 pairs, each once
     assert first["train"] == third["train"] == StageWork(images=64, steps=4, passes=64 * 3)
-    # the error of 4 samples, and their guided predictions at the start and 4 times; later twice
-    assert first["drift"] == StageWork(passes=4 + 5 * 4 * 2)
+    # the error of 4 samples, and their guided predictions: the base model's, at the start and 4 times; later twice
+    assert first["drift"] == StageWork(passes=4 + 6 * 4 * 2)
     assert third["drift"] == StageWork(passes=2 * 4 * 2)
     assert first["curvature"] == StageWork(passes=32 * 3)
     assert third["curvature"] == StageWork(passes=8 * 3)
     assert first["preview"] == StageWork(images=4, passes=60)  # at the mean cost of the two scales
-    assert list(first) == ["sample", "score", "train", "drift", "curvature", "preview"]
+    assert list(first) == ["sample", "score", "log-ratio", "train", "drift", "curvature", "preview"]
 
 
 ONE_EPOCH = {"steps": None, "epochs": 1}
@@ -296,7 +296,7 @@ def test_probe_measures_every_stage_and_leaves_no_file(tmp_path):
     made = build_measured_plan(make_pipeline_run(config))
     assert [path.name for path in tmp_path.iterdir()] == [".cache"]  # with the encoded prompts, for the run
     assert [one.work for one in made.rounds] == list_planned_work(config)  # what was measured is what was counted
-    assert list(made.seconds) == ["sample", "score", "log-ratio", "train", "evaluate"]
+    assert list(made.seconds) == ["sample", "score", "log-ratio", "train", "drift", "evaluate"]
     assert all(seconds > 0 for seconds in made.seconds.values())
     assert re.fullmatch(
         r"On this CPU: about .+, .+ of memory, .+ of disk, 16 images, 6 updates\.", format_summary(made)
@@ -383,7 +383,7 @@ def test_time_includes_step_size_and_fixed_costs():
     assert seconds["sample"] == 5 * (64 + 3)
     assert seconds["train"] == 5 * (64 * 2 - 32 * 0.5)
     assert seconds["curvature"] == (96 + 4 * 24) * 0.25
-    assert seconds["drift"] == (44 + 4 * 16) * 0.125
+    assert seconds["drift"] == (52 + 4 * 16) * 0.125
     assert seconds["evaluate"] == 2 * 7
 
 

@@ -38,7 +38,7 @@ def test_saved_learner_continues_with_the_same_weights(tmp_path, num_saved_round
         take_round(run, learner)
     learner.save(tmp_path / "learner.safetensors")
     expected = [take_round(run, learner) for _ in range(3)]
-    assert {"agreement", "drift", "step_scale"} <= expected[-1].keys()
+    assert {"drift", "total_drift", "step_scale"} <= expected[-1].keys()
 
     other_run, loaded = start(tmp_path)
     loaded.load(tmp_path / "learner.safetensors")
@@ -53,9 +53,10 @@ def test_drift_needs_samples_of_the_base_model(tmp_path):
         take_round(run, raftdiff.Learner(run.policy, run.algorithm, run.config))
 
 
-def test_average_is_neither_trained_nor_saved_in_place_of_the_weights(tmp_path):
+@pytest.mark.parametrize("method", ["use_ema", "use_average"])
+def test_average_is_neither_trained_nor_saved_in_place_of_the_weights(tmp_path, method):
     run, learner = start(tmp_path)
-    with learner.use_ema():
+    with getattr(learner, method)():
         with pytest.raises(raftdiff.ConfigError, match="use_ema"):
             take_round(run, learner)
         with pytest.raises(raftdiff.ConfigError, match="use_ema"):

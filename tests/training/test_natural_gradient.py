@@ -1,4 +1,4 @@
-"""One natural-gradient step in a round: its length, its agreement, and where it applies."""
+"""One natural-gradient step in a round: its length, its limit, its average, and where it applies."""
 
 from __future__ import annotations
 
@@ -12,10 +12,11 @@ import torch
 
 import raftdiff
 from raftdiff.assembly.resolve import resolve
-from raftdiff.config.schema import RunConfig
+from raftdiff.config.recipes import KL_WEIGHT
+from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Example
-from raftdiff.loop.rounds import run_rounds
+from raftdiff.training.drift import DriftMeter
 from raftdiff.training.natural_gradient import choose_length
 from support.algorithms import make_learner
 from support.tiny_runs import make_pipeline_run, make_three_weights_run, make_tiny_config
@@ -38,10 +39,6 @@ def start(config: RunConfig) -> tuple[raftdiff.Learner, list[Example]]:
         winner = replace(sample, id=f"winner-{index}", latents=sample.latents + 10)
         pairs.append(Example(sample=winner, others=(Example(sample=replace(sample, id=f"loser-{index}")),)))
     return raftdiff.Learner(run.policy, run.algorithm, run.config, samples), pairs
-
-
-def reverse(pair: Example) -> Example:
-    return Example(sample=pair.others[0].sample, others=(Example(sample=pair.sample),))
 
 
 def flatten_b(learner: raftdiff.Learner) -> torch.Tensor:
@@ -72,36 +69,65 @@ def test_round_moves_only_b_and_meets_its_target(tmp_path):
     assert changed
     assert all("lora_B" in name for name in changed)
     assert metrics["drift"] == pytest.approx(TARGET, rel=0.25)
-    assert "agreement" not in metrics
+    assert metrics["total_drift"] == pytest.approx(metrics["drift"], rel=1e-3)
 
 
 @pytest.mark.integration
-def test_line_search_ends_at_the_first_trial_near_its_target(tmp_path):
+def test_line_search_ends_at_the_first_trial_near_its_target(tmp_path, monkeypatch):
     learner, pairs = start(configure(tmp_path))
-    trainer = learner.trainer
-    get_batch = trainer.prepare_round(pairs[:4], 1, learner.compute_round_size(4), first_step=0)
-    trainer.step(get_batch(0), [0.0], round=1, step=0)
     drifts = iter([4 * TARGET, 1.1 * TARGET])
     norms = []
 
-    def measure_drift() -> float:
+    def measure(meter: DriftMeter) -> float:
         norms.append(float(flatten_b(learner).norm()))
         return next(drifts)
 
-    assert trainer.take_step(1.0, measure_drift)["drift"] == 1.1 * TARGET
+    monkeypatch.setattr(DriftMeter, "measure", measure)
+    assert learner.train(pairs[:16], round=1)["drift"] == 1.1 * TARGET
     assert norms == pytest.approx([2 * norms[1], float(flatten_b(learner).norm())])
 
 
 @pytest.mark.integration
+def test_round_of_few_pairs_has_a_lower_target(tmp_path):
+    learner, pairs = start(configure(tmp_path))
+    assert learner.train(pairs[:4], round=1)["drift"] == pytest.approx(TARGET / 4, rel=0.25)
+
+
+@pytest.mark.integration
 @pytest.mark.parametrize("precision", ["fp32", "bf16"])
-@pytest.mark.parametrize("sign", [1, -1])
-def test_agreement_has_the_sign_of_what_new_pairs_want(tmp_path, precision, sign):
-    learner, pairs = start(configure(tmp_path, precision=precision))
-    learner.train(pairs[:16], round=1)
-    assert "agreement" not in learner.train(pairs[:16], round=2)  # the last step is left out
-    metrics = learner.train(pairs[16:] if sign > 0 else [reverse(pair) for pair in pairs[16:]], round=3)
-    assert sign * metrics["agreement"] > 1.5
-    assert metrics["step_scale"] > 1 if sign > 0 else metrics["step_scale"] < 1
+def test_total_drift_stops_at_the_limit_of_the_kl_weight(tmp_path, precision):
+    limit = 2 * TARGET
+    algorithm = {"options": {"baseline": True, "kl_weight": KL_WEIGHT / limit}}
+    learner, pairs = start(configure(tmp_path, algorithm, precision=precision))
+    totals = [learner.train(pairs[:16], round=round)["total_drift"] for round in (1, 2, 3, 4)]
+    assert max(totals) <= limit
+    assert totals[-1] > 0.7 * limit
+
+
+@pytest.mark.integration
+def test_limit_shrinks_towards_the_initial_lora(tmp_path):
+    first, pairs = start(configure(tmp_path, target_drift=25 * TARGET))
+    first.train(pairs[:16], round=1)
+    first.policy.export(tmp_path / "first")
+    algorithm = {"options": {"baseline": True, "kl_weight": KL_WEIGHT / (TARGET / 100)}}
+    config = configure(tmp_path, algorithm)
+    learner, pairs = start(config.model_copy(update={"adapter": AdapterConfig(init_from=str(tmp_path / "first"))}))
+    initial = flatten_b(learner)
+    assert learner.train(pairs[:16], round=1)["total_drift"] <= TARGET / 100
+    assert 0 < (flatten_b(learner) - initial).norm() < 0.1 * initial.norm()
+
+
+@pytest.mark.integration
+def test_average_weights_each_round_by_its_number_and_is_not_sampled(tmp_path):
+    learner, pairs = start(configure(tmp_path))
+    weights = []
+    for round in (1, 2, 3):
+        learner.train(pairs[4 * round : 4 * round + 4], round=round)
+        weights.append(flatten_b(learner))
+    with learner.use_average():
+        torch.testing.assert_close(flatten_b(learner), (weights[0] + 2 * weights[1] + 3 * weights[2]) / 6)
+    with learner.use_ema():
+        assert flatten_b(learner).equal(weights[2])
 
 
 @pytest.mark.integration
@@ -137,23 +163,14 @@ def test_round_without_a_gradient_leaves_the_weights_alone(tmp_path):
     assert not flatten_b(learner).any()
 
 
-@pytest.mark.integration
-def test_samples_that_were_trained_on_give_no_agreement(tmp_path):
-    config = configure(tmp_path, {"name": "rest", "options": {"baseline": True, "gate": False}}, steps=4)
-    report = run_rounds(make_pipeline_run(config)).reports[2]
-    assert report.phase.improve == 1
-    assert report.training["steps"] == 4
-    assert "agreement" not in report.training
-    assert report.training["step_scale"] == pytest.approx(report.phase.lr_scale * math.sqrt(report.selected / 16))
-
-
 @pytest.mark.parametrize(
     ("settings", "optimizer"),
     [
         ({}, "kfac"),
         ({"adapter": {"init_from": "lora"}}, "kfac"),
         ({"training": {"learning_rate": 1e-4}}, "adamw"),
-        ({"training": {"weight_decay": 0.1}}, "adamw"),
+        ({"algorithm": "rest"}, "kfac"),
+        ({"algorithm": "dpo"}, "kfac"),
         ({"training": {"optimizer": "adamw"}}, "adamw"),
         ({"adapter": {"method": "full"}}, "adamw"),
         ({"adapter": {"method": "dora"}}, "adamw"),
@@ -167,9 +184,27 @@ def test_samples_that_were_trained_on_give_no_agreement(tmp_path):
     ],
 )
 def test_kfac_is_the_default_where_it_helps_and_ignores_no_setting(settings, optimizer):
-    training = resolve(RunConfig(**settings)).training
-    assert training.optimizer == optimizer
-    assert (training.schedule == "agreement") == (optimizer == "kfac")
+    config = resolve(RunConfig(**settings))
+    assert config.training.optimizer == optimizer
+    assert config.algorithm.options["kl_weight"] == (KL_WEIGHT if optimizer == "kfac" else 0)
+
+
+ADAMW_SETTINGS = [{"betas": (0.8, 0.9)}, {"weight_decay": 0.1}, {"max_grad_norm": 2.0}, {"warmup_steps": 100}]
+
+
+@pytest.mark.parametrize("settings", ADAMW_SETTINGS)
+def test_setting_of_adamw_does_not_change_the_recipe_unasked(settings):
+    [name] = settings
+    with pytest.raises(ConfigError, match=rf"training\.{name}: .*training\.optimizer"):
+        resolve(RunConfig(training=settings))
+    assert resolve(RunConfig(training=settings | {"optimizer": "adamw"})).training.optimizer == "adamw"
+
+
+@pytest.mark.parametrize("settings", [*ADAMW_SETTINGS, {"learning_rate": 1e-4}])
+def test_kfac_gives_no_setting_of_adamw_another_meaning(settings):
+    [name] = settings
+    with pytest.raises(ValueError, match=rf"training\.{name}"):
+        RunConfig(training=settings | {"optimizer": "kfac"})
 
 
 def test_kfac_rejects_what_it_would_ignore():
@@ -177,8 +212,8 @@ def test_kfac_rejects_what_it_would_ignore():
         RunConfig(training={"optimizer": "kfac"}, adapter={"method": "dora"})
 
 
-@pytest.mark.parametrize(("name", "value"), [("schedule", "agreement"), ("optimizer", "kfac")])
-def test_policy_without_a_lora_is_rejected(tmp_path, name, value):
-    run = make_three_weights_run(make_tiny_config(tmp_path, training={name: value}))
-    with pytest.raises(ConfigError, match=rf"training\.{name}"):
+def test_policy_without_a_lora_is_rejected(tmp_path):
+    config = make_tiny_config(tmp_path, training={"optimizer": "kfac", "learning_rate": "auto"})
+    run = make_three_weights_run(config)
+    with pytest.raises(ConfigError, match=r"training\.learning_rate: auto needs an ImagePolicy"):
         make_learner(run.policy, run.algorithm, run.config.training, seed=0)

@@ -22,9 +22,11 @@ KFAC = AUTO | {"optimizer": "kfac"}
 ADAMW = AUTO | {"optimizer": "adamw"}
 PAIRS = {"baseline": True}
 IMAGE_RECIPES = {
+    "raft": {"algorithm": {"options": PAIRS}, "training": KFAC},
+    "dpo": {"algorithm": {"name": "dpo"}, "training": KFAC},
     "raft-without-penalty": {
         "algorithm": {"options": PAIRS | {"kl_weight": 0.0}},
-        "training": KFAC | {"schedule": "constant"},
+        "training": KFAC | {"target_drift": 0.008},
     },
     "raft-adamw": {"algorithm": {"options": PAIRS}, "training": ADAMW},
     "raft-as-published": {"training": {"learning_rate": 1e-3}},

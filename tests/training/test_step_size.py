@@ -1,48 +1,18 @@
-"""How far a round should go, and the learning rate that gets it there, on simulated models."""
+"""The learning rate that gets a round to its target drift, on simulated models."""
 
 from __future__ import annotations
 
 import math
-from statistics import median
 from unittest.mock import Mock
 
-import numpy as np
 import pytest
 
-from raftdiff.config.schema import TrainingConfig
 from raftdiff.training.step_size import (
     MAX_LEARNING_RATE,
     MAX_SETTLED_GROWTH,
     DriftController,
-    StepSize,
-    TrainingRound,
     compute_update_scale,
 )
-
-FULL_ROUND = TrainingRound(number=2, num_examples=32, num_steps=8)
-
-
-def follow(agreements) -> StepSize:
-    step_size = StepSize(TrainingConfig(schedule="agreement", target_drift=0.1), "image", rounds=100)
-    for agreement in agreements:
-        step_size.record_agreement(agreement)
-    return step_size
-
-
-@pytest.mark.parametrize(("agreement", "scale"), [(4.0, 1.5), (0.5, 1.0), (0.25, 0.5), (-1.0, 0.05)])
-def test_scale_settles_at_a_steady_agreement_within_its_bounds(agreement, scale):
-    assert follow([agreement] * 200).get_scale(FULL_ROUND) == pytest.approx(scale, rel=0.01)
-
-
-def test_scale_shrinks_if_the_agreement_is_noise():
-    runs = np.random.default_rng(0).standard_normal((200, 48))  # the rounds of a default run
-    assert median(follow(agreements).get_scale(FULL_ROUND) for agreements in runs) < 0.3
-
-
-@pytest.mark.parametrize(("num_pairs", "drift"), [(1, 0.1 / 16), (8, 0.05), (16, 0.1), (64, 0.1)])
-def test_round_of_few_pairs_has_a_lower_target(num_pairs, drift):
-    round = TrainingRound(number=1, num_examples=num_pairs, num_steps=2)
-    assert follow([]).get_target_drift(round, steps_done=2) == pytest.approx(drift)
 
 
 def take_round(controller: DriftController, sensitivity: float, *, num_steps: int = 32, factor: float = 1.0) -> int:
@@ -134,12 +104,9 @@ def test_short_round_does_not_lower_the_drift_of_the_next(modality):
     assert controller.drift == pytest.approx(0.1, rel=0.15)
 
 
-def test_new_target_scales_the_restored_rate_beyond_its_bound():
-    def make_step_size(target_drift: float) -> StepSize:
-        return StepSize(TrainingConfig(target_drift=target_drift), "text", rounds=4)
-
-    saved = make_step_size(0.1)
-    take_round(saved.controller, 30.0)
-    resumed = make_step_size(0.4)
-    resumed.load_state(saved.state())
-    assert resumed.controller.get_learning_rate(32) == pytest.approx(2 * saved.controller.get_learning_rate(32))
+def test_new_target_scales_the_rate_beyond_its_bound():
+    controller = DriftController(MAX_SETTLED_GROWTH["text"])
+    take_round(controller, 30.0)
+    rate = controller.get_learning_rate(32)
+    controller.scale_target(4)
+    assert controller.get_learning_rate(32) == pytest.approx(2 * rate)

@@ -15,9 +15,9 @@ from raftdiff.config.schema import TrainingConfig
 from raftdiff.core.errors import ConfigError, TrainingError, WeightsError
 from raftdiff.core.policy import Policy
 from raftdiff.core.types import Example, Prompt, Sample, TrainingNoise
+from raftdiff.training.batches import RoundBatches
 from raftdiff.training.learner import Learner
 from raftdiff.training.round_size import compute_round_size
-from raftdiff.training.trainer import _get_batch_indices
 from support.algorithms import make_learner, make_raft
 from support.rounding import assert_same
 from support.tiny_runs import ThreeWeights, make_three_weights_run, make_tiny_config
@@ -115,7 +115,7 @@ def test_gradient_norm_is_clipped():
     free = LinearPolicy((1000.0, 0.0))
     loop = make_trainer(free, batch_size=1, steps=1, max_grad_norm=0.5)
     loop.train(make_examples((1, 0)), round=1)
-    (moments,) = loop.trainer.optimizer.state.values()
+    (moments,) = loop.optimizer.torch_optimizer.state.values()
     assert moments["exp_avg"].tolist() == pytest.approx([0.1 * 0.5, 0.0])  # (1 - beta_1) * gradient
 
 
@@ -130,7 +130,7 @@ def test_step_that_overflows_in_fp16_is_repeated_with_lower_loss_scale():
 
     assert metrics["skipped_steps"] == 0
     assert metrics["gradient_norm"] == 32
-    assert loop.trainer.scaler.get_scale() == 1024  # 32 * 2048 is above the largest fp16 number, 65504
+    assert loop.gradients.scaler.get_scale() == 1024  # 32 * 2048 is above the largest fp16 number, 65504
     assert torch.equal(policy.weight, expected.weight)
 
 
@@ -138,12 +138,12 @@ def test_gradient_that_is_nan_at_any_loss_scale_is_skipped_and_keeps_scale():
     policy = LinearPolicy()
     policy.weight.register_hook(lambda gradient: gradient * torch.nan)
     loop = make_trainer(policy, batch_size=1, steps=1, precision="fp16")
-    scale = loop.trainer.scaler.get_scale()
+    scale = loop.gradients.scaler.get_scale()
 
     metrics = loop.train(make_examples((4, 0)), round=1)
 
     assert metrics["skipped_steps"] == 1
-    assert loop.trainer.scaler.get_scale() == scale
+    assert loop.gradients.scaler.get_scale() == scale
 
 
 @pytest.mark.parametrize("micro_batch_size", [1, 2, 3, 4])
@@ -236,7 +236,7 @@ def test_nonfinite_gradient_step_is_skipped_and_counted():
     )
     unmoved = [i for i in range(6) if weights[i] == weights[i + 1]]
     assert [policy.batches[i] for i in unmoved] == [["2"]]
-    assert (metrics["steps"], metrics["skipped_steps"], loop.trainer.steps_done) == (5, 1, 5)
+    assert (metrics["steps"], metrics["skipped_steps"], loop.weights.num_updates) == (5, 1, 5)
     assert math.isfinite(metrics["loss"]) and math.isfinite(metrics["gradient_norm"])
 
 
@@ -245,7 +245,7 @@ def test_three_skipped_steps_stop_with_weights_unchanged():
     loop = make_trainer(policy, batch_size=1, epochs=1)
     with pytest.raises(TrainingError, match=r"round 1, step 2: the gradient was not finite 3 times in a row; set"):
         loop.train(make_nan_examples(*range(6)), round=1)
-    assert policy.weight.tolist() == [1.0, 0.5] and not loop.trainer.optimizer.state
+    assert policy.weight.tolist() == [1.0, 0.5] and not loop.optimizer.torch_optimizer.state
 
 
 @pytest.mark.parametrize(
@@ -282,11 +282,9 @@ def test_default_batch_size_leaves_16_steps_to_follow_the_drift(settings, num_ex
 @pytest.mark.parametrize(("num_examples", "sizes"), [(32, [8] * 4), (22, [5, 6, 5, 6]), (33, [6, 7, 6, 7, 7])])
 def test_default_batches_are_even(num_examples, sizes):
     size = compute_round_size(TrainingConfig(), num_examples, min_steps=4)
-    batches = [
-        _get_batch_indices(lambda _: range(num_examples), num_examples, size, step) for step in range(size.num_steps)
-    ]
-    assert [len(batch) for batch in batches] == sizes
-    assert [index for batch in batches for index in batch] == list(range(num_examples))
+    batches = RoundBatches(make_examples(*[(0, 0)] * num_examples), size, seed=0, round=1, by_prompt=False)
+    assert [len(batches[index]) for index in range(len(batches))] == sizes
+    assert sorted(row.sample.seed for index in range(len(batches)) for row in batches[index]) == [*range(num_examples)]
 
 
 @pytest.mark.integration
@@ -296,7 +294,7 @@ def test_oom_halves_micro_batch_with_same_result(caplog):
     loop = make_trainer(tight, batch_size=7, epochs=3)
     assert loop.train(SEVEN, round=1) == pytest.approx(expected, rel=1e-5)
     assert_same(tight.weight, roomy.weight)
-    assert loop.trainer.micro_batch_size == 1
+    assert loop.gradients.micro_batch_size == 1
     assert caplog.messages == [
         "out of memory with 7 samples at once (training.micro_batch_size); retrying with 3",
         "out of memory with 3 samples at once (training.micro_batch_size); retrying with 1",
@@ -307,7 +305,7 @@ def test_oom_halves_micro_batch_with_same_result(caplog):
 def test_oom_in_partial_batch_halves_actual_size():
     loop = make_trainer(LinearPolicy(memory=2), batch_size=32)
     loop.train(SEVEN, round=1)
-    assert loop.trainer.micro_batch_size == 1  # 7, 3, 1
+    assert loop.gradients.micro_batch_size == 1  # 7, 3, 1
 
 
 @pytest.mark.integration
@@ -384,7 +382,7 @@ def test_balanced_steps_take_turns_in_the_bands_with_gradients_of_one_norm(tmp_p
     config = make_tiny_config(tmp_path, training={"timesteps": "balanced", "steps": 6})
     run = make_three_weights_run(config, policy=policy)
     learner = make_learner(policy, run.algorithm, run.config.training, seed=0)
-    learner.trainer.optimizer.register_step_pre_hook(lambda *_: norms.append(float(policy.color.grad.norm())))
+    learner.optimizer.torch_optimizer.register_step_pre_hook(lambda *_: norms.append(float(policy.color.grad.norm())))
     learner.train([Example(sample=sample) for sample in policy.sample([Prompt(text="a fox")] * 4, range(4))], round=1)
     assert bands == [{0}, {1}, {2}, {3}, {0}, {1}]
     assert norms == pytest.approx([1.0] * 6, rel=1e-4)

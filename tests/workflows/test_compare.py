@@ -120,10 +120,10 @@ def test_table_shows_gains_drift_and_cost(tmp_path):
     outcomes = run_comparison(tmp_path)
     best, random = summarize_methods(outcomes)
     assert (best.method, random.method) == ("best", "random")
-    assert list(best.gains) == ["reward", "redness", "diversity", "prediction_norm", "drift"]
+    assert list(best.gains) == ["reward", "redness", "diversity", "prediction_norm", "sample_distance"]
     gains = [outcome.last.gains["reward"].mean for outcome in outcomes]
     assert [best.gains["reward"].mean, random.gains["reward"].mean] == pytest.approx(gains)
-    assert best.gains["drift"].low > 0  # in both directions images only move away
+    assert best.gains["sample_distance"].low > 0  # in both directions images only move away
     costs = best.costs
     assert costs["passes"] == 78 and costs["rounds"] == 3 and 0 <= costs["seconds of scoring"] <= costs["seconds"]
 
@@ -193,7 +193,7 @@ def test_page_shows_all_methods_and_escapes_text(tmp_path):
     base = make_settings(tmp_path)["base"] | {"prompts": {"source": prompts}}
     run_comparison(tmp_path, base=base)
     html = (tmp_path / "compare" / "compare.html").read_text()
-    assert "<th>best</th>" in html and "<th>random</th>" in html and "drift" in html
+    assert "<th>best</th>" in html and "<th>random</th>" in html and "sample_distance" in html
     assert "&lt;script&gt;" in html and "<script" not in html
     assert html.count("<img") == 4 * 3  # prompts x (base and two methods)
     assert "with one training seed, they do not show how much two runs of the same method differ" in html

@@ -25,7 +25,7 @@ def compute_held_out_loss(run: Run, context: Context, round: int) -> float:
     All processes must call this, and each computes all examples, as sharded weights require.
     """
     total = 0.0
-    with context.stage(round, "judge", len(run.held_out_data)), run.get_learner(context).use_ema():
+    with context.stage(round, "judge", len(run.held_out_data)), run.get_learner(context).use_average():
         for index, example in enumerate(run.held_out_data):
             context.stop.check()
             sample = read_examples([example])[0].sample

@@ -16,8 +16,8 @@ from raftdiff.runtime.devices.batches import AdaptiveBatcher
 from raftdiff.runtime.processes.distributed import all_gather, rank_slice
 from raftdiff.runtime.processes.sharding import count_padding_passes
 from raftdiff.stages.context import Context
-from raftdiff.stages.log_ratios import estimate_log_ratios
 from raftdiff.storage.sample_shards import read_examples
+from raftdiff.training.log_ratios import estimate_log_ratios
 from raftdiff.verdict.evaluation import HELD_OUT_PAIRS
 
 from .held_out_loss import draw_fixed_noise

@@ -192,7 +192,7 @@ def save_round_lora(run: Run, context: Context, round: int) -> None:
     if not context.is_main or run.config.adapter.method == "full":
         return
     meta = {"round": round, "fingerprint": run.policy.fingerprint()}
-    with publish_folder(context.paths.round_lora(round), meta=meta) as staging, run.get_learner(context).use_ema():
+    with publish_folder(context.paths.round_lora(round), meta=meta) as staging, run.get_learner(context).use_average():
         run.policy.save(staging, build_provenance(run.config))
         for file in staging.rglob("*.safetensors"):
             sort_header(file)

@@ -40,8 +40,6 @@ def build_optimizer(groups: Sequence[Sequence[torch.nn.Parameter]], config: Trai
     name = config.optimizer or DEFAULTS["training.optimizer"]
     param_groups = [{"params": group} for group in groups]
     settings: dict[str, Any] = {"lr": get_initial_learning_rate(config), "weight_decay": config.weight_decay}
-    if name == "kfac":  # only holds the parameters for the loss scaler; `NaturalGradientTrainer` moves them
-        return torch.optim.SGD(param_groups, lr=0.0)
     if name == "adamw":
         return torch.optim.AdamW(param_groups, betas=config.betas, **settings)
     is_sharded = any(isinstance(parameter, DTensor) for parameter in chain.from_iterable(groups))

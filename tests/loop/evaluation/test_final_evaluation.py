@@ -325,16 +325,16 @@ def test_accepted_loss_must_name_a_reward(tmp_path):
         make_pipeline_run(configure(tmp_path, accepted_losses="clip"))
 
 
-def test_trainer_is_freed_before_offloaded_models_return(tmp_path):
+def test_optimizer_is_freed_before_offloaded_models_return(tmp_path):
     @contextmanager
     def offloading():
         yield
-        assert trainer() is None
+        assert optimizer() is None
 
     run = replace(make_run(configure(tmp_path)), offloading=offloading())
     with open_run(run) as context:
-        trainer = weakref.ref(run.get_learner(context).trainer)
-        assert trainer() is run.get_learner(context.quiet).trainer
+        optimizer = weakref.ref(run.get_learner(context).optimizer)
+        assert optimizer() is run.get_learner(context.quiet).optimizer
 
 
 def test_open_result_at_the_full_size_takes_more_seeds(tmp_path):

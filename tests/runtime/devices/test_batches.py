@@ -12,7 +12,7 @@ import torch
 
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import Reward
-from raftdiff.core.types import ScoredSample
+from raftdiff.core.types import Group, ScoredSample
 from raftdiff.functional.preferences import Preference
 from raftdiff.reward_models.encoders import load_image_encoder
 from raftdiff.reward_models.preferences.config import PreferenceTrainingConfig
@@ -20,7 +20,6 @@ from raftdiff.reward_models.preferences.training import optimize
 from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.devices.batches import AdaptiveBatcher
 from raftdiff.runtime.processes.interrupts import StopRequest
-from raftdiff.stages.log_ratios import add_log_ratios
 from support.data import make_samples
 from support.policies import PROMPTS, SEEDS, make_policy
 from support.references import save_tiny_dino
@@ -228,15 +227,17 @@ def test_reward_oom_at_batch_size_1_stops_run():
 
 def test_log_ratio_is_unchanged_by_oom(tmp_path):
     policy = make_policy("sd-eps")
-    run = replace(make_three_weights_run(make_tiny_config(tmp_path, sampling={"batch_size": 3})), policy=policy)
+    config = make_tiny_config(tmp_path, sampling={"batch_size": 3}, algorithm={"options": {"kl_weight": 1.0}})
+    run = replace(make_three_weights_run(config), policy=policy)
     scored = [ScoredSample(sample=sample, scores={}, reward=0.0) for sample in policy.sample(PROMPTS, SEEDS)]
     with torch.no_grad():
         for p in policy.parameters():
             p += 0.1
 
     def ratios() -> list[float]:
-        found = add_log_ratios(run.create_context(StopRequest()), policy, scored, 1)
-        return [s.log_ratio for s in found if s.log_ratio is not None]
+        learner = run.get_learner(run.create_context(StopRequest()))
+        [group] = learner.add_log_ratios([Group(prompt=scored[0].sample.prompt, samples=tuple(scored))], 1)
+        return [s.log_ratio for s in group.samples]
 
     expected, rows = ratios(), []
 

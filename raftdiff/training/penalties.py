@@ -1,0 +1,124 @@
+"""What is subtracted from the rewards before the samples are ranked (docs/recipe.md#staying-near-the-base-model).
+
+RAFT ranks by r - beta log(p / p_reference) (arXiv 2304.06767, section 3.3). The scale of an image's estimated log-ratio
+depends on the model, so only its standard score within the prompt is used. The spread of a true log-ratio grows like
+the root of the KL divergence, for which the total drift stands in:
+
+    penalty = kl_weight * sqrt(total drift) * std(r) * standard score of the log-ratio
+
+The penalty thus starts at 0, which lets a weak signal through, and grows until it balances the reward.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+
+import numpy as np
+
+from raftdiff.config.recipes import KL_WEIGHT
+from raftdiff.core.types import Group, ScoredSample
+from raftdiff.functional.selection import reward_key
+
+DEFAULT_DRIFT_LIMIT = 1.0  # of the total drift, at the default `kl_weight`
+MAX_DRIFT_LIMIT = 4.0  # without a penalty
+MULTIPLIER_RATE = 1.0  # the growth of a multiplier in a round in which its reward is one std below the base model's
+MAX_MULTIPLIER = 2.0
+
+
+def compute_drift_limit(kl_weight: float) -> float:
+    """Return the total drift that the natural-gradient step never exceeds."""
+    return min(DEFAULT_DRIFT_LIMIT * KL_WEIGHT / kl_weight, MAX_DRIFT_LIMIT) if kl_weight else MAX_DRIFT_LIMIT
+
+
+def penalize_log_ratios(groups: Sequence[Group], kl_weight: float, total_drift: float | None) -> list[Group]:
+    """Add the KL penalty of each sample. Without a total drift, the log-ratios are taken as they are, in nats."""
+    if total_drift is None:
+        return _add_penalties(groups, {s.sample.id: kl_weight * s.log_ratio for g in groups for s in g.scored})
+    weight = kl_weight * math.sqrt(total_drift) * _compute_spread(_center(groups, reward_key))
+    log_ratios = _standardize(groups, lambda scored: scored.log_ratio)
+    return _add_penalties(groups, {sample_id: weight * value for sample_id, value in log_ratios.items()})
+
+
+@dataclass(frozen=True)
+class RewardGuard:
+    """Keeps each of several rewards from falling for the sake of the others.
+
+    A reward gets extra weight in the ranking, in two ways. If the round's better samples would score lower in it, it
+    gets as much as removes that correlation. And while its mean is below the first round's, a Lagrange multiplier
+    grows, as in Moskovitz et al. (arXiv 2310.04373).
+
+    Attributes:
+        accepted_losses: the names of the rewards that may fall.
+        numbers: the `mean.NAME` and `std.NAME` of each reward in the first round, and its `multiplier.NAME`.
+    """
+
+    accepted_losses: Collection[str] = ()
+    numbers: Mapping[str, float] = field(default_factory=dict)
+
+    def observe(self, groups: Sequence[Group]) -> RewardGuard:
+        """Return the guard after a round of new samples."""
+        numbers = dict(self.numbers)
+        for name in self._list_guarded(groups):
+            scored = [s for group in groups for s in group.scored if name in s.objectives and not s.sample.is_user_data]
+            if not scored:
+                continue
+            score_N = np.array([s.scores[name] for s in scored])
+            objective_N = np.array([s.objectives[name] for s in scored])
+            sign = np.sign((score_N - score_N.mean()) @ objective_N)  # that of the reward's weight
+            first_mean = numbers.setdefault(f"mean.{name}", float(score_N.mean()))
+            std = max(numbers.setdefault(f"std.{name}", float(score_N.std())), score_N.std())
+            shortfall = sign * (first_mean - score_N.mean()) / std if std else 0.0
+            multiplier = numbers.get(f"multiplier.{name}", 0.0) + MULTIPLIER_RATE * shortfall
+            numbers[f"multiplier.{name}"] = float(np.clip(multiplier, 0.0, MAX_MULTIPLIER))
+        return replace(self, numbers=numbers)
+
+    def penalize(self, groups: Sequence[Group]) -> Sequence[Group]:
+        """Penalize the samples that are worse than their prompt's others in a reward that would fall."""
+        for name in self._list_guarded(groups):
+            rewards = _center(groups, reward_key)
+            scores = _standardize(groups, partial(_get_objective, name))
+            covariance = sum(rewards[sample_id] * score for sample_id, score in scores.items()) / max(1, len(scores))
+            weight = max(0.0, -covariance) + self.numbers.get(f"multiplier.{name}", 0.0) * _compute_spread(rewards)
+            groups = _add_penalties(groups, {sample_id: -weight * score for sample_id, score in scores.items()})
+        return groups
+
+    def _list_guarded(self, groups: Sequence[Group]) -> list[str]:
+        names = dict.fromkeys(name for group in groups for scored in group.scored for name in scored.objectives)
+        return [name for name in names if name not in self.accepted_losses] if len(names) > 1 else []
+
+
+def _get_objective(name: str, scored: ScoredSample) -> float:
+    return scored.objectives.get(name, math.nan)
+
+
+def _center(groups: Sequence[Group], key: Callable[[ScoredSample], float]) -> dict[str, float]:
+    """Return each finite value minus the mean of its prompt, by sample id. Lone samples are compared across prompts."""
+    pools = [group.scored for group in groups]
+    if all(len(pool) <= 1 for pool in pools):
+        pools = [[scored for pool in pools for scored in pool]]
+    centered: dict[str, float] = {}
+    for pool in pools:
+        values = {scored.sample.id: value for scored in pool if math.isfinite(value := key(scored))}
+        mean = math.fsum(values.values()) / max(1, len(values))
+        centered |= {sample_id: value - mean for sample_id, value in values.items()}
+    return centered
+
+
+def _compute_spread(centered: Mapping[str, float]) -> float:
+    return math.hypot(*centered.values()) / math.sqrt(max(1, len(centered)))
+
+
+def _standardize(groups: Sequence[Group], key: Callable[[ScoredSample], float]) -> dict[str, float]:
+    centered = _center(groups, key)
+    spread = _compute_spread(centered)
+    return {sample_id: value / spread for sample_id, value in centered.items()} if spread else {}
+
+
+def _add_penalties(groups: Sequence[Group], penalties: Mapping[str, float]) -> list[Group]:
+    def add_penalty(scored: ScoredSample) -> ScoredSample:
+        return replace(scored, penalty=scored.penalty + penalties.get(scored.sample.id, 0.0))
+
+    return [replace(group, samples=tuple(map(add_penalty, group.samples))) for group in groups]

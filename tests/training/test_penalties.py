@@ -1,0 +1,102 @@
+"""The KL penalty and the guard of several rewards, by hand."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from raftdiff.config.recipes import KL_WEIGHT
+from raftdiff.core.types import Group, Phase, Prompt, Sample, ScoredSample
+from raftdiff.functional.selection import find_tied_for_last, rank_group, reward_key
+from raftdiff.training.penalties import MAX_MULTIPLIER, RewardGuard, compute_drift_limit, penalize_log_ratios
+from support.algorithms import make_dpo
+
+
+def make_group(text="a fox", log_ratios=None, weights=None, **scores) -> Group:
+    """Return a group whose reward is the weighted sum of some lists of scores."""
+    prompt = Prompt(text=text)
+    samples = []
+    for index, row in enumerate(zip(*scores.values(), strict=True)):
+        values = dict(zip(scores, row, strict=True))
+        objectives = {name: (weights or {}).get(name, 1.0) * value for name, value in values.items()}
+        samples.append(
+            ScoredSample(
+                sample=Sample(id=f"{text}-{index}", prompt=prompt, seed=index),
+                scores=values,
+                objectives=objectives,
+                reward=sum(objectives.values()),
+                log_ratio=log_ratios[index] if log_ratios else 0.0,
+            )
+        )
+    return Group(prompt=prompt, samples=tuple(samples))
+
+
+def list_penalties(groups) -> list[float]:
+    return [scored.penalty for group in groups for scored in group.samples]
+
+
+@pytest.mark.parametrize(("reward_scale", "ratio_scale"), [(1, 1), (100, 1), (1, 1e-4)])
+def test_penalty_of_images_is_in_the_spread_of_the_reward_and_grows_with_the_root_of_the_drift(
+    reward_scale, ratio_scale
+):
+    group = make_group(r=[0, 4 * reward_scale], log_ratios=[7 * ratio_scale, 9 * ratio_scale])
+    expected = 0.6 * 0.5 * 2 * reward_scale
+    assert list_penalties(penalize_log_ratios([group], 0.6, total_drift=0.25)) == pytest.approx([-expected, expected])
+
+
+def test_penalty_of_texts_is_in_nats():
+    [group] = penalize_log_ratios([make_group(r=[1, 3, 2], log_ratios=[0, 4, 1])], 0.5, total_drift=None)
+    assert list_penalties([group]) == [0, 2, 0.5]
+    assert rank_group(group)[0].reward == 2
+
+
+def test_base_model_has_no_penalty():
+    assert list_penalties(penalize_log_ratios([make_group(r=[0, 1])], 0.6, total_drift=0.0)) == [0, 0]
+
+
+def test_penalty_breaks_no_ties():
+    groups = [make_group("a", [1, 2, 3], r=[0, 0, 0]), make_group("b", [1, 2, 3], r=[0, 0, 1])]
+    penalized = penalize_log_ratios(groups, 0.6, total_drift=1.0)
+    assert find_tied_for_last(penalized) == {"a-0", "a-1", "a-2", "b-0", "b-1"}
+    pairs = make_dpo(pairing="all").select(penalized, round=1, seed=0, phase=Phase(sampled_round=1))
+    assert [pair.sample.id for pair in pairs] == ["b-2", "b-2"]
+
+
+def test_lone_samples_are_compared_across_prompts():
+    groups = [make_group("a", [0], r=[0]), make_group("b", [1], r=[2])]
+    assert list_penalties(penalize_log_ratios(groups, 1.0, total_drift=1.0)) == pytest.approx([-1, 1])
+
+
+@pytest.mark.parametrize(("factor", "limit"), [(1, 1), (2, 0.5), (0.5, 2), (0.01, 4), (0, 4)])
+def test_limit_follows_the_kl_weight(factor, limit):
+    assert compute_drift_limit(factor * KL_WEIGHT) == pytest.approx(limit)
+
+
+def test_ranking_is_not_against_a_reward_unless_its_loss_is_accepted():
+    clip = [1, 0, 0, -1]
+    group = make_group(taste=[-3, 1, -1, 3], clip=clip)
+    [guarded] = RewardGuard().penalize([group])
+    assert np.dot([reward_key(scored) for scored in guarded.samples], clip) == pytest.approx(0)
+    assert rank_group(guarded)[0].sample.seed == 1
+    assert list_penalties(RewardGuard(["clip"]).penalize([group])) == [0] * 4
+
+
+@pytest.mark.parametrize("weight", [1.0, -1.0])
+def test_multiplier_grows_while_a_reward_is_worse_than_at_first(weight):
+    def make_round(change):
+        return [make_group(weights={"b": weight}, a=[0, 0, 2, 2], b=np.array([-1, 1, -1, 1]) + weight * change)]
+
+    guard = RewardGuard()
+    multipliers = []
+    for change in (0, -0.5, -0.5, 0.25, 5, -9):
+        guard = guard.observe(make_round(change))
+        multipliers.append(guard.numbers["multiplier.b"])
+    assert multipliers == pytest.approx([0, 0.5, 1, 0.75, 0, MAX_MULTIPLIER])
+    assert guard.numbers["multiplier.a"] == 0
+    bonus = MAX_MULTIPLIER * 2**0.5 * weight
+    assert list_penalties(guard.penalize(make_round(0))) == pytest.approx([bonus, -bonus, bonus, -bonus])
+
+
+def test_single_reward_needs_no_guard():
+    guard = RewardGuard().observe([make_group(r=[5, 6])]).observe([make_group(r=[0, 1])])
+    assert not guard.numbers

@@ -113,6 +113,8 @@ class EndpointJudge(ModelJudge):
             advice="; check its options base_url, model, logprobs, max_tokens and extra",
         )
         self._configured_fields: dict[str, Json] = {"model": model, "temperature": 0} | self._options.extra
+        if self._configured_fields.get("top_logprobs"):  # servers reject it alone
+            self._configured_fields.setdefault("logprobs", True)
         cache = self._options.cache
         self._cache = AnswerCache(cache.expanduser() if cache else get_cache_path("judge.sqlite"))
         self.weights_from = f"{model} at {self._endpoint.base_url}"

@@ -65,6 +65,15 @@ def test_answers_outside_top_20_get_their_probabilities(features, tmp_path):
     )
 
 
+def test_configured_number_of_top_tokens_is_never_sent_without_logprobs(tmp_path):
+    server = list_top_tokens(PROBS, limit=30)
+
+    def reply(request: dict[str, Any]) -> Any:
+        return server(request) if request.get("logprobs") else REJECTION
+
+    assert ask(reply, tmp_path, "12", extra={"top_logprobs": 30}) == approx_log_probs({"1": 0.04, "2": 0.03})
+
+
 def test_restricted_reply_gives_odds_of_two_unlisted_answers(tmp_path):
     answer = ask(list_top_tokens(PROBS, restricts=True), tmp_path, "23")
     assert answer["2"] - answer["3"] == pytest.approx(math.log(1.5))

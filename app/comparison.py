@@ -186,7 +186,7 @@ def fill_image_settings(
     """
     for name in [*settings.loras, *settings.mix]:
         folder = resolve_run_folder(get_by_name("LoRA", name, models.loras).path)
-        if RunPaths(folder).has_run:
+        if RunPaths(folder).is_run:
             defaults = get_image_settings(resolve_run_config(folder))
             break
     omitted = {name: value for name, value in asdict(defaults).items() if name not in settings.model_fields_set}

@@ -11,7 +11,7 @@ from raftdiff.assembly.prompts import load_model_prompts
 from raftdiff.assembly.rewards import bind_to_run, build_reward
 from raftdiff.config.loading import list_presets, load_preset
 from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
-from raftdiff.core.errors import ConfigError, DataError, RaftdiffError, WeightsError
+from raftdiff.core.errors import ConfigError, DataError, RaftdiffError
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.core.registry import MODELS
 from raftdiff.core.reward import Reward
@@ -20,6 +20,7 @@ from raftdiff.data.prompts import load_prompts
 from raftdiff.loop.evaluation.references import restore_baseline
 from raftdiff.pipelines.diffusion.label_pipelines import is_unconditional
 from raftdiff.pipelines.diffusion.loading import get_pipeline_class
+from raftdiff.pipelines.lora.files import find_lora_file, name_lora
 from raftdiff.workflows.runs import resolve_run_folder
 from raftdiff.workflows.saved_run import SavedRun, open_run
 
@@ -188,13 +189,12 @@ def _find_lora(path: Path, round: int | None) -> tuple[LoraFile, RunFolder | Non
         run = RunFolder(resolve_run_folder(path), path.resolve().name)
         name, lora = run.find_round_lora(round)
         return LoraFile(name=name, path=lora), run
-    folder = RunPaths(path).lora if RunPaths(path).has_run else path
-    if not (folder.is_dir() or folder.suffix == ".safetensors") or not folder.exists():
-        raise WeightsError(f"{path} has no LoRA; give a run folder, a LoRA folder or a .safetensors file")
-    if folder.name == RELATIVE_PATHS.lora.name and RunPaths(folder.parent).has_run:
+    file = find_lora_file(path)
+    folder = path if path.is_file() else file.parent
+    if folder.name == RELATIVE_PATHS.lora.name and RunPaths(folder.parent).is_run:
         name = folder.parent.resolve().name
         return LoraFile(name=name, path=folder), RunFolder(folder.parent, name)
-    return LoraFile(name=folder.resolve().stem, path=folder), None
+    return LoraFile(name=name_lora(folder), path=folder), None
 
 
 def _is_same_path(first: str, second: str) -> bool:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from peft.tuners.tuners_utils import BaseTunerLayer
@@ -10,7 +11,9 @@ from peft.tuners.tuners_utils import BaseTunerLayer
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import AdaptedSampler
 from raftdiff.runtime.devices.memory import list_modules
+from raftdiff.runtime.patching import patch_attribute
 
+from .lora.apply import AttachedLokr
 from .lora.lora import lora_enabled
 from .sampler import PipelineSampler, SamplerWrapper
 
@@ -20,17 +23,22 @@ class LoraSampler(SamplerWrapper, AdaptedSampler):
 
     Args:
         sampler: it must not cache prompt encodings if a text encoder has a LoRA.
+        lokr: the LoKr of the pipeline, which may be empty.
     """
 
-    def __init__(self, sampler: PipelineSampler):
+    def __init__(self, sampler: PipelineSampler, lokr: AttachedLokr):
+        self.lokr = lokr
         self.sampler = sampler
         self.modality = sampler.modality
         self.denoiser = sampler.denoiser
         self.guidance_scale = sampler.guidance_scale
 
-    def reference(self) -> AbstractContextManager[None]:
+    @contextmanager
+    def reference(self) -> Iterator[None]:
         """Disable the LoRAs of all components inside the context. See `AdaptedSampler.reference`."""
-        return lora_enabled(list_modules(self.sampler.pipeline), enabled=False)
+        modules = list_modules(self.sampler.pipeline)
+        with lora_enabled(modules, enabled=False), patch_attribute(self.lokr, "is_enabled", False):
+            yield
 
 
 def check_has_separate_lora(pipeline: Any) -> None:

@@ -146,7 +146,8 @@ class PipelinePolicy(SamplerWrapper, Policy):
             # If the model cannot run at all, the checks that follow and the trial step name the cause.
             with torch.no_grad(), suppress(Exception):
                 original_output = self.probe()
-        self.adapter = make_lora()
+        self.adapter = lora = make_lora()
+        self.reference_lora = lora.reference_lora
         self.denoiser.eval()  # peft adds layers in training mode
         if original_output is not None:
             self._verifier.check_base_unchanged(original_output)

@@ -27,6 +27,8 @@ from raftdiff.core.registry import model_path
 from raftdiff.core.types import Prompt
 from raftdiff.data.chat_template import ChatTemplate
 from raftdiff.pipelines.diffusion.loading import check_model_path
+from raftdiff.pipelines.lora.companions import use_chat_template
+from raftdiff.pipelines.lora.files import find_lora_file
 from raftdiff.pipelines.lora.lora import list_adapters
 from raftdiff.pipelines.pipeline_utils import check_weights_for_training
 from raftdiff.pipelines.quantization import build_quantization_config, check_quantization, quantize_on_device
@@ -128,6 +130,8 @@ def load_prompt_encoder(config: RunConfig) -> PromptEncoder:
     """
     model_config = _load_config(config.model)
     tokenizer = load_tokenizer(config.model)
+    if config.adapter.init_from:
+        use_chat_template(tokenizer, find_lora_file(config.adapter.init_from))
     return PromptEncoder(
         tokenizer, model_config, max_new_tokens=config.sampling.max_new_tokens, chat=config.model.chat_template
     )

@@ -24,6 +24,8 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import Kwargs, Sampler, TextPolicy
 from raftdiff.core.types import Prompt, Sample, TrainingNoise, pad_rows
 from raftdiff.functional.losses import kl_estimate
+from raftdiff.pipelines.lora.companions import use_chat_template
+from raftdiff.pipelines.lora.files import find_lora_file
 from raftdiff.pipelines.lora.lora import Lora, check_state
 from raftdiff.pipelines.policy import PipelinePolicy
 from raftdiff.runtime.devices.batches import is_out_of_memory
@@ -100,11 +102,13 @@ class LanguagePolicy(PipelinePolicy, TextPolicy):
         check_base: bool = False,
         **sampling: Any,
     ):
+        adapter = adapter or AdapterConfig()
+        if adapter.init_from:
+            use_chat_template(language_model.tokenizer, find_lora_file(adapter.init_from))
         super().__init__(LanguageSampler(language_model, sampling_context=self._speed_up_sampling, **sampling))
         self.model = language_model.transformer
         self.tokenizer = language_model.tokenizer
         self.output_encoder = UserTextEncoder(self.sampler)
-        adapter = adapter or AdapterConfig()
         check_trainable(self.model, adapter)
         self.model.requires_grad_(False)
         self._forward_args = inspect.signature(self.model.forward).parameters.keys()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -148,6 +149,38 @@ def attach_lora(pipeline: DiffusionPipeline, path: Path, name: str, strength: fl
         WeightsError: the LoRA is missing, corrupt, or made for another model. The pipeline is left unchanged.
     """
     inject_frozen_lora(pipeline, scale_lora(pipeline, read_lora(path, pipeline), strength), name)
+
+
+class AttachedLokr:
+    """A LoKr that adds its updates to the outputs of a pipeline's layers, so that it can be turned off.
+
+    Args:
+        pipeline: a diffusers pipeline. Its weights are not changed.
+        updates: the result of `read_lokr`. Empty for no LoKr.
+    """
+
+    def __init__(self, pipeline: DiffusionPipeline, updates: Mapping[str, KroneckerUpdate]):
+        self.is_enabled = True
+        self._hooks = [
+            _get_base_layer(pipeline, name).register_forward_hook(partial(self._add_update, update))
+            for name, update in updates.items()
+        ]
+
+    def _add_update(
+        self, update: KroneckerUpdate, layer: Any, args: tuple[torch.Tensor], output: torch.Tensor
+    ) -> torch.Tensor:
+        if not self.is_enabled:
+            return output
+        update.to(output.device)
+        if not hasattr(layer, "kernel_size"):
+            return output + update(args[0]).to(output.dtype)
+        kernel = update.to_dense().view(layer.weight.shape).to(args[0].dtype)
+        return output + layer._conv_forward(args[0], kernel, None).to(output.dtype)
+
+    def remove(self) -> None:
+        """Leave the pipeline as it was."""
+        for hook in self._hooks:
+            hook.remove()
 
 
 @torch.no_grad()

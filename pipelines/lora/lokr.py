@@ -9,11 +9,10 @@ from pathlib import Path
 
 import torch
 from diffusers import DiffusionPipeline
-from safetensors.torch import load_file
 
 from raftdiff.core.errors import WeightsError
 
-from .files import read_shapes
+from .files import read_shapes, read_tensors
 from .names import LORA_A, LORA_B, list_layer_names
 from .read import match_layers
 
@@ -68,7 +67,7 @@ def read_lokr(file: Path, pipeline: DiffusionPipeline, strength: float = 1.0) ->
         WeightsError: the file is corrupt, holds more than a plain LoKr, or does not fit the pipeline.
     """
     layers: dict[str, dict[str, torch.Tensor]] = defaultdict(dict)
-    for key, tensor in load_file(file).items():
+    for key, tensor in read_tensors(file).items():
         match = KEY_PATTERN.fullmatch(key)
         if match is None:
             raise WeightsError(f"{file} has {key}, which is not part of a plain LoKr; merge it with its trainer")

@@ -32,10 +32,12 @@ from raftdiff.pipelines.quantization import get_base_format, get_quantized_forma
 from raftdiff.runtime import _compat
 from raftdiff.runtime.patching import patch_attribute
 from raftdiff.runtime.processes.sharding import is_sharded, swap_parameters
+from raftdiff.storage.files import write_file
 from raftdiff.storage.safetensors_files import write_safetensors
 
 from .adapter import Adapter
-from .files import METADATA_PREFIX, SHARED_PREFIXES, cast_state, list_weight_files, read_header
+from .companions import CHAT_TEMPLATE_FILE, read_chat_template
+from .files import METADATA_PREFIX, SHARED_PREFIXES, cast_state, find_lora_file, list_weight_files, read_header
 from .gradients import check_lora_gradients
 from .hashing import hash_lora_weights
 from .kohya import save_kohya
@@ -50,7 +52,7 @@ from .names import (
     get_layer_name,
     group_by_component,
 )
-from .read import read_initial_lora, read_lora
+from .read import read_initial_lora, read_lora, revive_zero_ranks
 from .targets import ENCODER_ATTENTION_MODULES, find_target_modules
 
 ADAPTER_NAME = "raftdiff"
@@ -148,10 +150,13 @@ class Lora(Adapter):
                 layer.lora_dropout[ADAPTER_NAME] = TrainingDropout(adapter.dropout)
         cast_training_params(list(self.modules.values()), dtype=torch.float32)
 
+        self._chat_template = read_chat_template(find_lora_file(adapter.init_from)) if adapter.init_from else None
+        self.reference_lora = adapter.init_from if adapter.reference == "start" else None
         self._reference_values: list[torch.Tensor] = []  # of the parameters; empty if the reference is the base model
         if initial_state:
             state = self.load_weights(initial_state)
             self.fingerprint = f"{self.fingerprint}-{hash_lora_weights(state)}"
+            self.load_weights(revive_zero_ranks(initial_state))
             if adapter.reference == "start":
                 self._reference_values = [parameter.detach().clone() for parameter in self.parameters()]
 
@@ -363,6 +368,8 @@ class Lora(Adapter):
             peft_state = {PEFT_PREFIX + name: tensor for name, tensor in weights.items()}
             file = path / SAFETENSORS_WEIGHTS_NAME
             write_safetensors(file, cast_state(peft_state, dtype), header)
+            if self._chat_template:
+                write_file(path / CHAT_TEMPLATE_FILE, self._chat_template.encode())
         return []
 
     # -- verifying a saved LoRA -----------------------------------------------------------------------------------

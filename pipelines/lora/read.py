@@ -13,18 +13,15 @@ from pathlib import Path
 import torch
 from diffusers import DiffusionPipeline
 from diffusers.loaders.lora_base import LORA_ADAPTER_METADATA_KEY
-from peft.utils import CONFIG_NAME
-from peft.utils import SAFETENSORS_WEIGHTS_NAME as PEFT_FILE
+from peft.utils import CONFIG_NAME, SAFETENSORS_WEIGHTS_NAME, WEIGHTS_NAME
 from peft.utils.other import get_pattern_key
-from safetensors.torch import load_file
 
 from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError, WeightsError, truncate
-from raftdiff.core.layout import RunPaths
 from raftdiff.core.policy import Kwargs
 from raftdiff.pipelines.pipeline_utils import suppress_lora_warnings
 
-from .files import find_lora_file, read_header, read_shapes
+from .files import find_lora_file, read_header, read_shapes, read_tensors
 from .hashing import base_differs
 from .kohya import COMFYUI_DORA_KEY, restore_magnitudes
 from .names import (
@@ -67,7 +64,7 @@ def read_lora(path: Path, pipeline: DiffusionPipeline) -> dict[str, torch.Tensor
     Another warning is logged if the LoRA was trained on other base weights, such as those before a fine-tune.
 
     Args:
-        path: a safetensors file, or a folder with one.
+        path: as for `find_lora_file`.
         pipeline: a diffusers pipeline or a `LanguageModel`. It is not changed, and its weights may be on `meta`.
 
     Returns:
@@ -81,7 +78,7 @@ def read_lora(path: Path, pipeline: DiffusionPipeline) -> dict[str, torch.Tensor
     """
     file = find_lora_file(path)
     header = read_header(file)
-    tensors = load_file(file)
+    tensors = read_tensors(file)
     index = LayerIndex(pipeline)
 
     file_keys = _find_lora_keys(file, tensors, index)
@@ -155,7 +152,9 @@ def _find_lora_keys(file: Path, tensors: Mapping[str, torch.Tensor], index: Laye
         unsupported.add("DoRA over input channels")
     if unsupported:
         methods = ", ".join(sorted(unsupported))
-        advice = "a LoKr can only be merged, with model.loras" if methods == "LoKr" else "use a plain LoRA or DoRA"
+        advice = "use a plain LoRA or DoRA"
+        if methods == "LoKr":
+            advice = "only `raftdiff sample`, `raftdiff evaluate` and model.loras take a LoKr"
         raise WeightsError(f"{file} has an unsupported adapter type ({methods}); {advice}")
     if not peft_names:
         raise WeightsError(f"{file} has no LoRA weights; it contains {_summarize(other_keys or ['nothing'])}")
@@ -222,7 +221,7 @@ def _apply_scales(
             configs.setdefault(component + dot, {})[setting] = value
         config_file = file.parent / CONFIG_NAME
         has_peft_names = any(name.startswith(PEFT_PREFIX) for name in state)
-        if has_peft_names and (config_file.is_file() or file.name == PEFT_FILE):
+        if has_peft_names and (config_file.is_file() or file.name in (SAFETENSORS_WEIGHTS_NAME, WEIGHTS_NAME)):
             configs[PEFT_PREFIX] = json.loads(config_file.read_text(encoding="utf-8"))
         for layer in list_layer_names(state):
             rank = len(state[layer + LORA_A])
@@ -361,7 +360,7 @@ def find_initial_lora(adapter: AdapterConfig) -> Path | None:
         adapter: the adapter's settings. `init_from` may also name a run folder.
 
     Returns:
-        The LoRA's file or the folder that contains it, or None if `adapter.init_from` is not set.
+        The path as it is given, or None if `adapter.init_from` is not set.
 
     Raises:
         WeightsError: there is no LoRA, or it is corrupt.
@@ -370,8 +369,6 @@ def find_initial_lora(adapter: AdapterConfig) -> Path | None:
     if adapter.init_from is None:
         return None
     path = Path(adapter.init_from)
-    if RunPaths(path).has_run:
-        path = RunPaths(path).lora
     ranks = {}
     for key, tensor in read_shapes(find_lora_file(path)).items():
         name = to_peft_name(key)
@@ -386,6 +383,24 @@ def find_initial_lora(adapter: AdapterConfig) -> Path | None:
         found = " and ".join(str(rank) for rank in sorted(denoiser_ranks))
         raise ConfigError(f"adapter.rank is {adapter.rank}, but {path} has rank {found}; remove adapter.rank")
     return path
+
+
+def revive_zero_ranks(weights: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    """Initialize each row of A that is zero, and its column of B, as peft does. The product B A stays the same.
+
+    Trainers write zeros for the blocks that they skip. Neither matrix would ever get a gradient there.
+    """
+    revived = dict(weights)
+    generator = torch.Generator().manual_seed(0)
+    for layer in list_layer_names(weights):
+        lora_a = weights[layer + LORA_A]
+        is_zero_R = ~lora_a.flatten(1).any(dim=1)
+        if is_zero_R.any():
+            lora_a, lora_b = lora_a.clone(), weights[layer + LORA_B].clone()
+            lora_a[is_zero_R] = torch.randn(lora_a[is_zero_R].shape, generator=generator) / len(lora_a)
+            lora_b[:, is_zero_R] = 0
+            revived |= {layer + LORA_A: lora_a, layer + LORA_B: lora_b}
+    return revived
 
 
 def read_initial_lora(

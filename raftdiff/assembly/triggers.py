@@ -13,9 +13,8 @@ from raftdiff.config.open_settings import close_triggers, fill_open_settings
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError, WeightsError, truncate
-from raftdiff.core.layout import RunPaths
 from raftdiff.data.captions import FoundTriggers, find_data_triggers
-from raftdiff.data.lora_headers import find_header_triggers, parse_trigger_list
+from raftdiff.data.lora_headers import TRIGGER_PHRASE, find_header_triggers, parse_trigger_list
 from raftdiff.data.references import iter_reference_rows
 from raftdiff.data.sources import find_source, is_remote
 from raftdiff.data.triggers import split_tags
@@ -159,18 +158,21 @@ def read_lora_triggers(path: str | Path) -> list[str]:
 
 
 def read_lora_header(path: str | Path) -> dict[str, str]:
-    """Read the header of a LoRA of any trainer.
+    """Read the header of a LoRA of any trainer. If it states no trigger, that of a file beside it is added.
 
     Args:
-        path: a safetensors file, a folder with one, or a run folder.
+        path: as for `find_lora_file`.
 
     Returns:
         Its entries. Empty if the LoRA cannot be read, which loading it reports.
     """
-    from raftdiff.pipelines.lora.files import list_weight_files, read_header
+    from raftdiff.pipelines.lora.companions import read_companion_trigger
+    from raftdiff.pipelines.lora.files import find_lora_file, read_header
 
-    paths = RunPaths(Path(path))
     with suppress(WeightsError, OSError, ValueError):
-        [file] = list_weight_files(paths.lora if paths.has_run else Path(path))
-        return read_header(file)
+        file = find_lora_file(path)
+        header = read_header(file)
+        if not header.get(TRIGGER_PHRASE, "").strip() and (trigger := read_companion_trigger(file)):
+            header[TRIGGER_PHRASE] = trigger
+        return header
     return {}

@@ -34,7 +34,10 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.prompts import is_registered_source
 from raftdiff.functional.best_of_n import check_num_candidates
-from raftdiff.pipelines.lora.apply import attach_lora
+from raftdiff.pipelines.lora.apply import AttachedLokr, attach_lora
+from raftdiff.pipelines.lora.companions import use_chat_template
+from raftdiff.pipelines.lora.files import find_lora_file
+from raftdiff.pipelines.lora.lokr import is_lokr, read_lokr
 from raftdiff.reporting.images import make_image_grid, read_input_images
 from raftdiff.reward_models.outputs import get_pixels, to_pil
 from raftdiff.reward_models.requirements import check_each_prompt_has_reward, describe_coverage
@@ -61,6 +64,7 @@ def run(args: Namespace, console: Console) -> None:
     with _open_run(args) as saved:
         config = _build_config(args, saved.config if saved else RunConfig())
         lora = _find_lora(args, saved)
+        file = find_lora_file(lora) if lora else None  # before the model is loaded
         prompts = _read_prompts(args.prompts, config.model)
         triggers = combine_triggers([read_lora_triggers(lora) if lora else [], read_base_triggers(config.model)])
         if lora and not args.no_trigger:
@@ -72,10 +76,15 @@ def run(args: Namespace, console: Console) -> None:
             check_each_prompt_has_reward(requirements, prompts, "prompts")
             for line in describe_coverage(requirements, prompts, "prompts"):
                 console.print(line)
-        sampler = build_sampler(config, load_model(config.model, device))
+        pipeline = load_model(config.model, device)
+        if file and config.model.modality == "text":
+            use_chat_template(pipeline.tokenizer, file)
+        sampler = build_sampler(config, pipeline)
         if saved and config.model.quantization in (None, saved.config.model.quantization):
             saved.verify(sampler.pipeline)
-    if lora:
+    if file and is_lokr(file):
+        AttachedLokr(sampler.pipeline, read_lokr(file, sampler.pipeline, args.strength))  # its hooks keep it
+    elif lora:
         attach_lora(sampler.pipeline, lora, "sampled", args.strength)
         for module in list_modules(sampler.pipeline):
             module.eval()  # peft adds layers in training mode
@@ -103,8 +112,8 @@ def run(args: Namespace, console: Console) -> None:
         records = [{} for _ in samples]
 
     if sampler.modality == "text":
-        file = write_texts(args.output or Path("texts"), samples, records)
-        written = f"{len(samples)} texts in {file}"
+        texts = write_texts(args.output or Path("texts"), samples, records)
+        written = f"{len(samples)} texts in {texts}"
     else:
         grid = write_images(args.output or Path("images"), samples, records, columns=args.seeds)
         written = f"{len(samples)} images in {grid.parent}; {grid} shows all of them"
@@ -117,7 +126,7 @@ def run(args: Namespace, console: Console) -> None:
 def _open_run(args: Namespace) -> AbstractContextManager[SavedRun | None]:
     """Open the run that trained --lora, if there is one."""
     run_folder = resolve_run_folder(args.lora) if args.lora else None
-    if run_folder and RunPaths(run_folder).has_run:
+    if run_folder and RunPaths(run_folder).is_run:
         return open_run(run_folder, round=args.round, model=args.model)
     if args.round is not None:
         raise ConfigError("--round chooses among the LoRAs of a run: give its folder with --lora")
@@ -129,7 +138,7 @@ def _open_run(args: Namespace) -> AbstractContextManager[SavedRun | None]:
 def _find_lora(args: Namespace, saved: SavedRun | None) -> Path | None:
     """Return the file or folder that --lora names, or the LoRA of the run that it names."""
     path = Path(args.lora) if args.lora else None
-    if path and saved and (args.round is not None or RunPaths(path).has_run):
+    if path and saved and (args.round is not None or RunPaths(path).is_run):
         return saved.find_lora()
     return path
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 
 
@@ -20,6 +22,16 @@ class RunPaths:
     def has_run(self) -> bool:
         """Whether a run has started in the folder."""
         return self.config.is_file()
+
+    @property
+    def is_run(self) -> bool:
+        """Like `has_run`, but False for the output of another trainer, which has a config.yaml of its own."""
+        if not self.has_run or self.given_config.is_file():
+            return self.has_run
+        weights = (self.folder.glob(f"{depth}*.{suffix}") for depth in ("", "*/") for suffix in ("safetensors", "bin"))
+        if not any(chain.from_iterable(weights)):
+            return True
+        return re.search(rb"^(format|rewards):", self.config.read_bytes(), re.MULTILINE) is not None
 
     # -- files ----------------------------------------------------------------------------------------------------
 

@@ -17,6 +17,7 @@ from .triggers import match_folder_name
 from .webui_syntax import strip_webui_syntax
 
 TAG_FREQUENCY = "ss_tag_frequency"  # the header entry from which web UIs suggest prompts
+TRIGGER_PHRASE = "modelspec.trigger_phrase"
 
 TagCounts = dict[str, dict[str, int]]
 """For each folder of training images, the number of captions that have each tag."""
@@ -54,7 +55,7 @@ def find_header_triggers(header: Mapping[str, str]) -> FoundTriggers:
     with suppress(ValueError, LookupError, TypeError, RecursionError):
         if "raftdiff.triggers" in header:
             return FoundTriggers(parse_trigger_list(header["raftdiff.triggers"]), [])
-        if phrase := header.get("modelspec.trigger_phrase", "").strip():
+        if phrase := header.get(TRIGGER_PHRASE, "").strip():
             return FoundTriggers([phrase], [])
         if "raftdiff.config" not in header:
             return _find_folder_triggers(header)

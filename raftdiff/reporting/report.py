@@ -100,6 +100,7 @@ def write_evaluation_report(
     verdict: Verdict,
     *,
     title: str,
+    lora: str,
     folder: Path,
     warnings: Sequence[str] = (),
 ) -> None:
@@ -111,6 +112,7 @@ def write_evaluation_report(
         pair: the evaluations of both models on the user's prompts.
         verdict: the verdict on the LoRA.
         title: the name of the LoRA.
+        lora: its path and strength.
         folder: the folder in which the final evaluation has stored its samples.
         warnings: cautions to show below the verdict.
 
@@ -134,6 +136,7 @@ def write_evaluation_report(
     html = render_page(
         "evaluation.html.jinja",
         title=title,
+        lora=lora,
         model=mask_passwords(config.model.path),
         verdict=verdict,
         warnings=warnings,

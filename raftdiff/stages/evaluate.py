@@ -86,7 +86,8 @@ def evaluate(
     Samples go through files, so memory does not grow with their number.
 
     Args:
-        policy: the model, with the adapter to evaluate. The base model is `policy.reference()`.
+        policy: the model, with the adapter to evaluate. The base model is `policy.reference()`, which by default
+            includes the LoRA `adapter.init_from`. The verdict then says so.
         rewards: those that should have improved: Reward objects with or without a weight, or functions
             `f(images, prompts) -> scores`.
         prompts: a list, as for `align`. Use some that were not trained on, and at least 12 for a clear verdict.
@@ -140,6 +141,9 @@ def evaluate(
         seed = checked.seed
         guidance_scales = checked.evaluation.guidance_scales
         _check_coverage(trained, held_out, checked_prompts)
+        if policy.reference_lora:  # so that the verdict names it
+            adapter = config.adapter.model_copy(update={"init_from": policy.reference_lora, "reference": "start"})
+            config = config.model_copy(update={"adapter": adapter})
         accelerator = Accelerator()
         context = Context(config=config, accelerator=accelerator, batcher=make_probe_batcher(config, accelerator))
     seeds_per_prompt = seeds_per_prompt or config.evaluation.seeds_per_prompt

@@ -206,6 +206,9 @@ def judge_model(
         sentences.append(describe_other_prompts(elsewhere[ON_OTHER_PROMPTS], round))
     if shortcuts := _list_shortcuts(config, final):
         sentences.append(f"It was evaluated only with {' and '.join(shortcuts)}.")
+    if config.adapter.init_from and config.adapter.reference == "start" and not has_run:  # a run's report says so
+        sentences.append(f"Here, the base model includes the LoRA {config.adapter.init_from}.")
+        summary += "; it was compared with the LoRA that it started from"
     message = " ".join(sentences)
     advice = decisive.advice if has_run else _advise_without_run(evidence, round, decisive)
     return Verdict(kind=decisive.kind, round=round, summary=f"{summary}.", message=message, advice=advice)

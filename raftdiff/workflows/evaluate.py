@@ -17,7 +17,7 @@ from raftdiff.config.loading import has_earlier_format, validate_settings
 from raftdiff.config.overrides import GENERATION_SETTINGS, override_config
 from raftdiff.config.paths import expand_path
 from raftdiff.config.schema import WEIGHT_SETTINGS, RewardConfig, RunConfig
-from raftdiff.core.errors import ConfigError, DataError, short_repr
+from raftdiff.core.errors import ConfigError, DataError, WeightsError, short_repr
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Evaluation, Modality
@@ -213,20 +213,27 @@ def evaluate_lora(
 
 
 def _is_run(lora: RunLike) -> bool:
-    return isinstance(lora, RunConfig) or RunPaths(resolve_run_folder(lora)).has_run
+    return isinstance(lora, RunConfig) or RunPaths(resolve_run_folder(lora)).is_run
 
 
 def _require_run(lora: object) -> RunLike:
-    from raftdiff.pipelines.lora.files import list_weight_files
+    from raftdiff.pipelines.lora.files import find_lora_file
 
     if not isinstance(lora, RunLike):
         raise ConfigError("a loaded model has no rewards of its own: pass reward=... and prompts=...")
-    if not _is_run(lora) and list_weight_files(resolve_run_folder(lora)):
-        raise ConfigError(
-            f"{lora} belongs to no run, so name its model and how to judge it: add --model, --reward and --prompts "
-            "(in Python, model=..., reward=... and prompts=...)"
-        )
-    return lora
+    if _is_run(lora):
+        return lora
+    folder = resolve_run_folder(lora)
+    try:
+        find_lora_file(folder)
+    except WeightsError:
+        if not RunPaths(folder).has_run:
+            return lora  # opening it reports that it is no run
+        raise
+    raise ConfigError(
+        f"{lora} belongs to no run, so name its model and how to judge it: add --model, --reward and --prompts "
+        "(in Python, model=..., reward=... and prompts=...)"
+    )
 
 
 def _describe_rewards(
@@ -252,7 +259,7 @@ def _open_lora(
     """Context manager that finds a LoRA and its model, and restores a model of the caller's on exit."""
     if isinstance(lora, RunLike) and _is_run(lora):
         with open_run(lora, round=round, model=model, pipeline=pipeline) as saved:
-            if isinstance(lora, RunConfig) or round is not None or RunPaths(expand_path(lora)).has_run:
+            if isinstance(lora, RunConfig) or round is not None or RunPaths(expand_path(lora)).is_run:
                 file = saved.find_lora()
             else:
                 file = expand_path(lora)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -71,9 +72,16 @@ class LoraSource:
     @property
     def name(self) -> str:
         """The name of its report."""
+        from raftdiff.pipelines.lora.files import name_lora
+
         if self.run:
             return self.run.config.name
-        return self.file.resolve().name.removesuffix(".safetensors") if self.file else "lora"
+        return name_lora(self.file) if self.file else "lora"
+
+    @property
+    def description(self) -> str:
+        """What is judged, for its report."""
+        return f"{self.file} at strength {self.strength:g}" if self.file else "the LoRA that was loaded into it"
 
 
 @explain_out_of_memory()
@@ -96,8 +104,7 @@ def evaluate_any_lora(
     """
     from raftdiff.pipelines.lora.files import find_lora_file
 
-    if lora.file:
-        find_lora_file(lora.file)  # before the model is loaded
+    file = find_lora_file(lora.file) if lora.file else None  # before the model is loaded
     check_rewards(config, reward_objects, needs_gradients=False, allow_code=allow_code)
     held_out = load_model_prompts(prompts, config.model, lora.pipeline)
     other_prompts = build_other_prompts(config, held_out, lora.pipeline)
@@ -124,16 +131,16 @@ def evaluate_any_lora(
         rewards.append(build_reward(reward, device=str(device), **options))
         display.advance()
     _check_coverage(rewards, held_out, display)
-    policy = _load_policy(lora, config, str(device))
-    policy.sampler.check_prompts([*held_out, *other_prompts])
-    display.advance()
 
     checks = CheckLog()
     with (
+        _load_policy(lora, file, config, str(device)) as policy,
         shared_temporary_directory(accelerator, Path(config.output)) as scratch,
         handle_stop_signals() as stop,
         checks.activate(strict=config.strict_checks),
     ):
+        policy.sampler.check_prompts([*held_out, *other_prompts])
+        display.advance()
         batcher = make_probe_batcher(config, accelerator)
         context = Context(config=config, accelerator=accelerator, batcher=batcher, display=display, stop=stop)
         folder = Path(scratch)
@@ -160,7 +167,14 @@ def evaluate_any_lora(
         if accelerator.is_main_process:
             warnings = [check.warning for check in checks if check.warning]
             write_evaluation_report(
-                report_path, config, pair, verdict, title=lora.name, folder=folder, warnings=warnings
+                report_path,
+                config,
+                pair,
+                verdict,
+                title=lora.name,
+                lora=lora.description,
+                folder=folder,
+                warnings=warnings,
             )
     return config, pair, verdict, report_path
 
@@ -191,18 +205,21 @@ def _try_rewards(policy: LoraSampler, rewards: Sequence[WeightedReward], prompt:
         check_rewards_score_alone(rewards, sample)
 
 
-def _load_policy(lora: LoraSource, config: RunConfig, device: str) -> LoraSampler:
-    """Load the model and the LoRA as `raftdiff sample` does."""
+@contextmanager
+def _load_policy(lora: LoraSource, file: Path | None, config: RunConfig, device: str) -> Iterator[LoraSampler]:
+    """Context manager that loads the model and the weights in `file` as `raftdiff sample` does."""
     from raftdiff.pipelines.adapted_sampler import LoraSampler, check_has_separate_lora
-    from raftdiff.pipelines.lora.apply import scale_lora
+    from raftdiff.pipelines.lora.apply import AttachedLokr, scale_lora
+    from raftdiff.pipelines.lora.companions import use_chat_template
+    from raftdiff.pipelines.lora.lokr import is_lokr, read_lokr
     from raftdiff.pipelines.lora.lora import inject_frozen_lora, list_adapters
-    from raftdiff.pipelines.lora.names import group_by_component
     from raftdiff.pipelines.lora.read import read_lora
     from raftdiff.runtime.devices.memory import list_modules, list_text_encoders
 
     pipeline = load_model(config.model, device) if lora.pipeline is None else lora.pipeline
     weights = {}
-    if lora.file is None:
+    updates = {}
+    if file is None:
         check_has_separate_lora(pipeline)
         adapted = [module for module in list_modules(pipeline) if list_adapters(module)]
     elif any(list_adapters(module) for module in list_modules(pipeline)):
@@ -211,8 +228,13 @@ def _load_policy(lora: LoraSource, config: RunConfig, device: str) -> LoraSample
             f"to evaluate {lora.file}, call unload_lora_weights() first"
         )
     else:
-        weights = scale_lora(pipeline, read_lora(lora.file, pipeline), lora.strength)
-        adapted = [getattr(pipeline, component) for component in group_by_component(weights)]
+        if is_lokr(file):
+            updates = read_lokr(file, pipeline, lora.strength)
+        else:
+            weights = scale_lora(pipeline, read_lora(file, pipeline), lora.strength)
+        adapted = [getattr(pipeline, component) for component in {name.split(".")[0] for name in (*weights, *updates)}]
+        if config.model.modality == "text":
+            use_chat_template(pipeline.tokenizer, file)
 
     # Otherwise the sampler would give both models the same cached encodings of the prompts.
     has_encoder_lora = any(encoder in adapted for encoder in list_text_encoders(pipeline))
@@ -223,4 +245,8 @@ def _load_policy(lora: LoraSource, config: RunConfig, device: str) -> LoraSample
     inject_frozen_lora(sampler.pipeline, weights, ADAPTER_NAME)
     for module in list_modules(sampler.pipeline):
         module.eval()  # peft adds layers in training mode
-    return LoraSampler(sampler)
+    lokr = AttachedLokr(sampler.pipeline, updates)
+    try:
+        yield LoraSampler(sampler, lokr)
+    finally:
+        lokr.remove()

@@ -27,14 +27,14 @@ def resolve_run_folder(run: RunLike) -> Path:
     if isinstance(run, RunConfig):
         return run.folder
     path = expand_path(run)
-    if RunPaths(path).has_run:
+    if RunPaths(path).is_run:
         return path
     parents = [path.parent, path.parent.parent] if path.is_file() else [path.parent]
     if parents[-1].name == RELATIVE_PATHS.rounds.name:
         parents.append(parents[-1].parent)
     for parent in parents:
         # Any project can have a config.yaml, so a parent folder needs metrics too.
-        if RunPaths(parent).has_run and RunPaths(parent).metrics.is_file():
+        if RunPaths(parent).is_run and RunPaths(parent).metrics.is_file():
             return parent
     return path
 

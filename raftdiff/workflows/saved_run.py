@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
@@ -86,8 +87,15 @@ class SavedRun:
         return format_resume(self.config)
 
     def load_model(self, model: ModelConfig, device: str = "cpu") -> Any:
-        """Return the caller's pipeline, or else load the model. See `load_model`."""
-        return load_model(model, device) if self.pipeline is None else self.pipeline
+        """Return the caller's pipeline, or else load the model, with the run's chat template. See `load_model`."""
+        from raftdiff.pipelines.lora.companions import use_chat_template
+        from raftdiff.pipelines.lora.files import list_weight_files
+
+        pipeline = load_model(model, device) if self.pipeline is None else self.pipeline
+        if model.modality == "text":
+            for file in list_weight_files(self.config.paths.initial_lora):
+                use_chat_template(pipeline.tokenizer, file)
+        return pipeline
 
     def verify(self, pipeline: Any) -> None:
         """Raise WeightsError if `find_mismatch` finds one."""
@@ -173,7 +181,7 @@ def borrow_pipeline(pipeline: Any, *, with_lora: bool = False) -> Iterator[Any]:
     if isinstance(pipeline, tuple):
         model, tokenizer = pipeline
         model = model.get_base_model() if isinstance(model, PeftModel) else model  # which has the LoRA layers
-        pipeline = LanguageModel(transformer=model, tokenizer=tokenizer)
+        pipeline = LanguageModel(transformer=model, tokenizer=copy.copy(tokenizer))  # a LoRA may bring a template
     with restore_pipeline(pipeline, keep_lora=False):
         if not with_lora:
             remove_policy_lora(pipeline)

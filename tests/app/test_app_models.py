@@ -165,11 +165,11 @@ def test_corrupt_lora_does_not_affect_others(tmp_path, models, loras):
     assert models.find_mismatched_loras() == [line], "a loaded LoRA must not change the fingerprint of the base model"
 
 
-def test_pickled_weights_are_not_read(tmp_path, models):
+def test_pickle_with_more_than_tensors_is_not_read(tmp_path, models):
     (tmp_path / "pickled").mkdir()
-    torch.save({"unet.x": torch.zeros(1)}, tmp_path / "pickled" / "pytorch_lora_weights.bin")
+    torch.save({"unet.x": tmp_path}, tmp_path / "pickled" / "pytorch_lora_weights.bin")
     models.loras["pickled"] = LoraFile(name="pickled", path=tmp_path / "pickled")
-    with pytest.raises(WeightsError, match="no LoRA in safetensors"):
+    with pytest.raises(WeightsError, match="no other pickle is loaded"):
         generate_pixels(models, make_variant("pickled"))
 
 

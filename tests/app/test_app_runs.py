@@ -418,7 +418,7 @@ def test_loras_come_from_run_folders_lora_folders_and_files(runs, tmp_path):
     app_state = load_state(tmp_path, loras=[str(runs / "first"), str(runs / "first" / "lora"), str(file)])
     assert [lora.name for lora in app_state.loras] == ["first", "first-2", "mine"]
     assert app_state.model.path == str(runs.parent / "model")  # from the run of the first LoRA
-    with pytest.raises(WeightsError, match="has no LoRA; give a run folder"):
+    with pytest.raises(WeightsError, match="there is no such file or folder"):
         load_state(tmp_path, loras=[str(tmp_path / "none")])
 
 

@@ -169,7 +169,7 @@ def test_mismatched_lora_is_rejected(tmp_path: Path):
     (tmp_path / "broken.safetensors").write_bytes(b"no LoRA")
     cases: list[tuple[str, str, dict[str, Any]]] = [
         ("nothing", r".*/nothing: there is no such file or folder; .*", {}),
-        ("empty", r".*/empty: there is no LoRA in safetensors; .*", {}),
+        ("empty", r".*/empty: there is no LoRA in safetensors or \.bin; .*", {}),
         (".", r".* holds 2 safetensors files \(broken\.safetensors, model\.safetensors\); .*", {}),
         ("model.safetensors", r"adapter\.init_from: .* has no LoRA weights; .*", {}),
         ("broken.safetensors", r".*/broken\.safetensors cannot be read \(.*", {}),

@@ -85,7 +85,7 @@ def _hash_weights(source: str) -> str:
     path = Path(source)
     if not path.exists():
         return source
-    if RunPaths(path).has_run:
+    if RunPaths(path).is_run:
         path = RunPaths(path).lora
     digest = hashlib.sha256()
     for file in sorted([path, *path.glob("*"), *path.glob("*/*")]):

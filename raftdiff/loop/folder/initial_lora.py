@@ -7,13 +7,11 @@ import shutil
 from pathlib import Path
 
 from raftdiff.config.schema import RunConfig
-from raftdiff.core.layout import RunPaths
+from raftdiff.core.errors import WeightsError
 from raftdiff.storage.checksums import sha256
 from raftdiff.storage.manifests import is_intact, publish_folder
 
 logger = logging.getLogger(__name__)
-
-PEFT_CONFIG = "adapter_config.json"  # has the scale of the weights beside it
 
 
 def keep_initial_lora(config: RunConfig) -> None:
@@ -36,11 +34,20 @@ def restore_initial_lora(config: RunConfig) -> RunConfig:
 
 
 def _hash_lora(path: Path) -> list[str]:
-    return [sha256(file) for file in _list_lora_files(path)]
+    """Hash the files that decide what a LoRA computes. Its trigger is in the settings of the run."""
+    from raftdiff.pipelines.lora.companions import TRIGGER_SUFFIXES
+
+    files = _list_lora_files(path)
+    return [sha256(file) for file in files if file not in map(files[0].with_suffix, TRIGGER_SUFFIXES)]
 
 
 def _list_lora_files(path: Path) -> list[Path]:
-    if RunPaths(path).has_run:
-        path = RunPaths(path).lora
-    files = [*path.glob("*.safetensors"), path / PEFT_CONFIG] if path.is_dir() else [path, path.parent / PEFT_CONFIG]
-    return [file for file in files if file.is_file()]
+    """List the weights of a LoRA, and then what lies beside them. Empty if it is gone or corrupt."""
+    from raftdiff.pipelines.lora.companions import list_companions
+    from raftdiff.pipelines.lora.files import find_lora_file
+
+    try:
+        file = find_lora_file(path)
+    except WeightsError:
+        return []
+    return [file, *list_companions(file)]

@@ -31,6 +31,8 @@ SIDECAR_EXTENSIONS = (".aae", ".xmp")
 COMPANION_EXTENSIONS = (".heic", ".heif", ".dng", ".cr2", ".cr3", ".nef", ".arw", ".raf", ".mov", ".mp4")
 """Beside an image of the same name, these are its original or the video of a live photo."""
 IMAGE_FOLDERS = {"images", "image", "img"}
+CAPTION_FOLDERS = {"captions", "caption"}
+"""Folders with the caption files of the images beside them, or of those in one of `IMAGE_FOLDERS`."""
 MASK_FOLDERS = {"mask", "masks", "_masks", "_controls", "conditioning_images"}
 """Folders with the masks or conditioning images of the training images next to them."""
 TRAIN = "train"
@@ -51,7 +53,7 @@ class Directory:
     folders: Sequence[str]
     """The names of the subfolders."""
     images: Mapping[str, Sequence[str]]
-    """The names of the training images, each with the names of its caption files."""
+    """The names of the training images, each with the paths of its caption files from this folder."""
     ignored: Sequence[str]
     """What other programs have written beside images, such as masks and caches. Folders end in a slash."""
     unknown: Sequence[str]
@@ -135,6 +137,7 @@ def iter_directories(folder: Path) -> Iterator[Directory]:
     Raises:
         OSError: a folder cannot be read.
     """
+    separate_captions: dict[Path, list[str]] = {}  # by the folder of their images
     for path, subfolders, names in walk(folder):
         image_stems = {
             normalize_filename(PurePath(name).stem) for name in names if name.lower().endswith(IMAGE_EXTENSIONS)
@@ -163,10 +166,26 @@ def iter_directories(folder: Path) -> Iterator[Directory]:
                 subfolders.remove(name)  # so that `walk` skips it
                 ignored.append(f"{name}/")
 
+        separate_captions |= _take_caption_folder(path, subfolders, has_images=bool(images))
+        caption_files += separate_captions.pop(path, [])
         captions_by_image = _match_caption_files(images, caption_files)
         unmatched_captions = set(caption_files).difference(*captions_by_image.values())
         unknown.extend(sorted(unmatched_captions))
         yield Directory(path, list(subfolders), captions_by_image, ignored, unknown)
+
+
+def _take_caption_folder(path: Path, subfolders: list[str], *, has_images: bool) -> dict[Path, list[str]]:
+    """Remove a folder that has only captions from `subfolders`, and return their paths from that of their images."""
+    name = next((name for name in subfolders if name.lower() in CAPTION_FOLDERS), None)
+    image_folder = next((path / name for name in subfolders if name.lower() in IMAGE_FOLDERS), None)
+    owner = path if has_images else image_folder
+    if name is None or owner is None:
+        return {}
+    files = [file for file in sorted(os.listdir(path / name)) if not is_system_file(file)]
+    if not all(file.lower().endswith(CAPTION_EXTENSIONS) for file in files):
+        return {}
+    subfolders.remove(name)
+    return {owner: [os.path.relpath(path / name / file, owner) for file in files]}
 
 
 def _match_caption_files(images: Sequence[str], caption_files: Sequence[str]) -> dict[str, list[str]]:
@@ -179,6 +198,7 @@ def _match_caption_files(images: Sequence[str], caption_files: Sequence[str]) ->
     for image in images:
         stem = PurePath(image).stem
         similar = by_stem.get(normalize_filename(stem)) or by_stem.get(normalize_filename(image), [])
+        similar = [name for name in similar if PurePath(name).name == name] or similar  # one beside the image wins
         exact = [name for name in similar if PurePath(name).stem == stem]  # both a.txt and A.txt may exist
         matches[image] = exact or similar
     return matches
@@ -430,7 +450,7 @@ def _read_captions(file: Path, caption_files: Sequence[str]) -> list[str]:
     if len(caption_files) > 1:
         raise DataError(f"{file} has two captions, {' and '.join(caption_files)}; delete one of them")
     if caption_files:
-        path = file.with_name(caption_files[0])
+        path = file.parent / caption_files[0]
         with wrap_read_errors(path):
             caption = "".join(iter_lines(path))
         prompt = parse_webui_prompt(caption)

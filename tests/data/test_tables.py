@@ -216,6 +216,15 @@ def test_captions_are_found_where_trainers_put_them(tmp_path, layout):
     assert [row.caption for row in examples] == ["a tabby, indoors", "a pug"]
 
 
+@pytest.mark.parametrize("image", ["a.png", "images/a.png"])
+def test_caption_files_may_have_a_folder_of_their_own(tmp_path, caplog, image):
+    write_images(tmp_path, image)
+    write(tmp_path / "Captions" / "a.txt", "a tabby")
+    assert read_captions(tmp_path) == ["a tabby"]
+    assert count_images(DataConfig(path=str(tmp_path))) == 1
+    assert "not read" not in caplog.text
+
+
 def test_choices_in_a_caption_are_its_alternatives(tmp_path):
     write_images(tmp_path, "a.png")
     write(tmp_path / "a.txt", "a {tabby|kitten}")

@@ -60,7 +60,7 @@ logger = logging.getLogger(__name__)
 MAX_SHARD_SIZE = "50GB"  # ComfyUI reads no shards, and diffusers' default of 10 GB would split SDXL's UNet in fp32
 BASE_ENTRIES = ("raftdiff.base_fingerprint", "raftdiff.base_dtype")  # of a header; they need the model's weights
 SETTINGS_ENTRY = "raftdiff.config"
-PATH_KEYS = ("_name_or_path", "name_or_path")  # where diffusers and transformers record what they have loaded
+SOURCE_SUFFIX = "name_or_path"  # of the keys in which diffusers, transformers and peft save what they have loaded
 
 
 class _ExportOptions(BaseConfig):
@@ -491,5 +491,6 @@ def _remove_local_paths(folder: Path) -> None:
     """Shorten the paths that the configuration files of a whole model have of its base model."""
     for file in (*folder.rglob("*config.json"), *folder.glob("model_index.json")):
         values = json.loads(file.read_bytes())
-        if names := {key: get_public_name(values[key]) for key in PATH_KEYS if values.get(key)}:
+        sources = {key: value for key, value in values.items() if key.endswith(SOURCE_SUFFIX) and value}
+        if names := {key: get_public_name(source) for key, source in sources.items()}:
             file.write_text(json.dumps(values | names, indent=2), encoding="utf-8")

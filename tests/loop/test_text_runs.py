@@ -233,7 +233,7 @@ def test_frequent_truncation_warns_once(tmp_path):
     assert "truncated" in result.report_path.read_text(encoding="utf-8")
 
 
-def test_report_and_model_card_show_texts_without_guidance(tmp_path):
+def test_only_report_shows_texts_and_no_page_names_guidance(tmp_path):
     result = run_to_end(make_text_config(tmp_path))
     report = result.report_path.read_text(encoding="utf-8")
     sample = SampleStore(result.folder / "evaluation" / "guidance-1").read_samples(0)[0]
@@ -244,7 +244,7 @@ def test_report_and_model_card_show_texts_without_guidance(tmp_path):
         and "library_name: peft" in model_card
         and "PeftModel.from_pretrained" in model_card
     )
-    assert f"| {escape_markdown(sample.prompt.text)} | {escape_markdown(sample.text or '')} |" in model_card
+    assert escape_markdown(sample.prompt.text) not in model_card
     for page in (report, model_card):
         assert "without guidance" not in page.lower()
 

@@ -55,6 +55,8 @@ def prepare_resume(config: RunConfig, *, allow_code: bool = False) -> RunConfig:
     config = reopen_settings(config, derived - edits.keys())
     # Another version has chosen these. They are open if the settings come from `align`, and not from config.yaml.
     kept = {key for key in chosen - derived if is_immutable(key) and not is_recipe_setting(key)}
+    if config.data and previous.data:  # which `resolve` leaves open
+        kept.add("data.eval_fraction")
     config = fill_open_settings(config, {key: attrgetter(key)(previous) for key in kept})
     if "training.steps" in chosen:  # a recipe that divides its steps among the rounds would shorten further ones
         config = fill_open_settings(config, {"training.steps": previous.training.steps})

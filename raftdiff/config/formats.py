@@ -8,6 +8,8 @@ from typing import Any
 
 from raftdiff.core.errors import ConfigError, short_repr
 
+from .schema import AUTO, TrainingConfig, list_adamw_settings
+
 RUN_FORMAT = 5
 """The `format` in the config.yaml and given.yaml of a run, in its checkpoints, and in the files of `Learner.save`.
 
@@ -65,6 +67,10 @@ def migrate_settings(values: dict[str, Any], number: int) -> dict[str, str]:
         reasons["training.schedule"] = "was removed"
     if algorithm == "raft" and not is_text:
         reasons["algorithm.options.kl_weight"] = "had no unit for images"
+    if _get_value(values, "training.optimizer") == "kfac":
+        reasons["training.warmup_steps"] = "counted the rounds of kfac"
+        if _get_value(values, "training.learning_rate") != AUTO:
+            reasons["training.learning_rate"] = "was the length of a step of kfac"
     if number < MIN_RESUMABLE_FORMAT:
         if _get_value(values, "evaluation.min_diversity") is None:
             _pop_values(values, "evaluation.min_diversity")
@@ -76,6 +82,19 @@ def migrate_settings(values: dict[str, Any], number: int) -> dict[str, str]:
         for value in filter(None, _pop_values(values, key)):
             dropped[key] = f"{key}: {short_repr(value)}, which {reason}"
     return dropped
+
+
+def migrate_given_optimizer(values: dict[str, Any], used: TrainingConfig) -> None:
+    """Settle, in place, the settings of AdamW in an earlier given.yaml, which the default optimizer now rejects.
+
+    Args:
+        values: the content of the file.
+        used: the section `training` of the run's config.yaml.
+    """
+    if used.optimizer == "kfac":
+        _pop_values(values, "training.warmup_steps")
+    elif list_adamw_settings(used) and isinstance(values.setdefault("training", {}), dict):
+        values["training"]["optimizer"] = used.optimizer
 
 
 def _get_value(values: dict[str, Any], key: str) -> object:

@@ -19,7 +19,7 @@ from raftdiff.core.fields import BaseConfig
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.core.suggestions import find_closest_name, suggest_name
 
-from .formats import MIN_RESUMABLE_FORMAT, RUN_FORMAT, migrate_settings, pop_format
+from .formats import MIN_RESUMABLE_FORMAT, RUN_FORMAT, migrate_given_optimizer, migrate_settings, pop_format
 from .open_settings import close_triggers, fill_open_settings
 from .recipes import ROUND_SETTINGS, fill_rounds
 from .schema import AUTO, RunConfig, ServerConfig, get_field_modality
@@ -92,7 +92,10 @@ def load_given_config(paths: RunPaths) -> RunConfig:
     if not path.is_file():
         return load_saved_config(paths.config)
     values = _read_mapping(path)
-    migrate_settings(values, pop_format(values, path))
+    number = pop_format(values, path)
+    migrate_settings(values, number)
+    if number < RUN_FORMAT and paths.has_run:
+        migrate_given_optimizer(values, load_saved_config(paths.config).training)
     return parse_config(values, where=str(path))
 
 
@@ -131,7 +134,7 @@ def has_earlier_format(paths: RunPaths, *, than: int = RUN_FORMAT) -> bool:
 
 
 def list_dropped_settings(path: Path) -> dict[str, str]:
-    """Describe the values that are ignored in a run's config.yaml or given.yaml. See `migrate_settings`."""
+    """Describe the values that are ignored in a run's config.yaml. See `migrate_settings`."""
     values = _read_mapping(path)
     return migrate_settings(values, pop_format(values, path))
 

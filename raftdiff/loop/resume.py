@@ -192,6 +192,8 @@ def _save_inputs(run: Run, fingerprints: dict[str, str], *, started: bool) -> No
             write_file(paths.reward / file.name, file.read_bytes())
     if run.given_config and not started:
         write_file(paths.given_config, dump_saved_config(run.given_config, exclude_defaults=True).encode())
+    elif has_earlier_format(paths) and paths.given_config.is_file():
+        write_file(paths.given_config, dump_saved_config(load_given_config(paths), exclude_defaults=True).encode())
     write_file(paths.config, dump_saved_config(run.config).encode())
 
 

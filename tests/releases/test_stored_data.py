@@ -19,12 +19,14 @@ from raftdiff.app.arena.votes import VOTES_FORMAT, VoteStore
 from raftdiff.app.comparison import ComparisonSettings
 from raftdiff.app.gallery import GALLERY_FORMAT, Gallery
 from raftdiff.assembly.resolve import resolve
+from raftdiff.assembly.resumed_config import prepare_resume
 from raftdiff.config.formats import RUN_FORMAT
 from raftdiff.config.loading import has_earlier_format, load_config
 from raftdiff.config.overrides import read_run_config
 from raftdiff.core.errors import StorageError, WeightsError
 from raftdiff.core.layout import RunPaths
 from raftdiff.loop.folder.checkpointing import load_export_adapter
+from raftdiff.loop.folder.migration import migrate_config
 from raftdiff.reward_models.preferences.reward import PREFERENCE_FORMAT, PreferenceReward
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.learner_states import FORMAT_KEY
@@ -50,10 +52,10 @@ def read_files(*folders: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for folder in folders for path in folder.rglob("*") if path.is_file()}
 
 
-def edit_config(paths: RunPaths, section: str, **settings: object) -> None:
-    values = yaml.safe_load(paths.config.read_text())
+def edit_settings(path: Path, section: str, **settings: object) -> None:
+    values = yaml.safe_load(path.read_text())
     values[section] |= settings
-    paths.config.write_text(yaml.safe_dump(values))
+    path.write_text(yaml.safe_dump(values))
 
 
 def resume(paths: RunPaths, *options: str) -> str:
@@ -70,9 +72,7 @@ def resume(paths: RunPaths, *options: str) -> str:
 def test_run_is_extended_from_its_lora_with_the_present_recipe(monkeypatch, caplog):
     reports = read_metrics(IMAGE_RUN.metrics)
     lines = IMAGE_RUN.metrics.read_bytes()
-    stored = read_files(IMAGE_RUN.scores, IMAGE_RUN.rounds, IMAGE_RUN.evaluation) | {
-        IMAGE_RUN.given_config: IMAGE_RUN.given_config.read_bytes()
-    }
+    stored = read_files(IMAGE_RUN.scores, IMAGE_RUN.rounds, IMAGE_RUN.evaluation)
     checkpoint = CheckpointManager(IMAGE_RUN.checkpoints).load(2)
     lora = {name: tensor.clone() for name, tensor in load_export_adapter(checkpoint).items()}
     starts = []
@@ -92,8 +92,10 @@ def test_run_is_extended_from_its_lora_with_the_present_recipe(monkeypatch, capl
     assert len(read_metrics(IMAGE_RUN.metrics)) == len(reports) + 1
     assert stored.items() <= read_files(IMAGE_RUN.folder).items()
     assert not has_earlier_format(IMAGE_RUN)
+    given = raftdiff.RunConfig(**IMAGE | {"algorithm": "raft"})
+    assert load_config(IMAGE_RUN.given_config) == given
     config = read_run_config(IMAGE_RUN.folder)
-    new = resolve(raftdiff.RunConfig(**IMAGE | {"algorithm": "raft"}))
+    new = resolve(given)
     assert config.algorithm == new.algorithm
     assert config.training == new.training.model_copy(update={"precision": "fp32"})
 
@@ -102,7 +104,7 @@ def test_run_is_extended_from_its_lora_with_the_present_recipe(monkeypatch, capl
 
 @pytest.mark.integration
 def test_migration_keeps_an_edit_and_survives_a_stop_before_the_next_checkpoint():
-    edit_config(IMAGE_RUN, "training", target_drift=0.0123)
+    edit_settings(IMAGE_RUN.config, "training", target_drift=0.0123)
     resume(IMAGE_RUN)  # no round is left, so the newest checkpoint keeps its format
     migrated = read_run_config(IMAGE_RUN.folder)
     assert migrated.training.target_drift == 0.0123
@@ -138,7 +140,7 @@ def test_align_resumes_twice_with_the_same_arguments():
 
 @pytest.mark.integration
 def test_refused_run_is_not_migrated():
-    edit_config(IMAGE_RUN, "sampling", num_inference_steps=7)
+    edit_settings(IMAGE_RUN.config, "sampling", num_inference_steps=7)
     stored = read_files(IMAGE_RUN.folder)
     result = run_cli("resume", IMAGE_RUN.folder)
     assert result.code == 1
@@ -146,8 +148,35 @@ def test_refused_run_is_not_migrated():
     assert stored.items() <= read_files(IMAGE_RUN.folder).items()
 
 
+@pytest.mark.parametrize("is_given", [True, False])
+@pytest.mark.parametrize(
+    ("saved", "optimizer", "warmup_steps"),
+    [
+        ({"optimizer": "kfac", "warmup_steps": 3}, "kfac", 0),
+        ({"optimizer": "adamw", "warmup_steps": 3}, "adamw", 3),
+        ({"optimizer": "adamw", "betas": [0.5, 0.9]}, "adamw", 0),
+    ],
+)
+def test_settings_of_adamw_stay_only_if_the_run_used_it(saved, optimizer, warmup_steps, is_given):
+    for folder in (IMAGE_RUN.folder, *IMAGE_RUN.checkpoints.iterdir()):
+        edit_settings(RunPaths(folder).config, "training", **saved)
+    if is_given:  # otherwise the user has edited config.yaml before an earlier resume
+        edit_settings(
+            IMAGE_RUN.given_config, "training", **{name: saved[name] for name in saved.keys() - {"optimizer"}}
+        )
+    training = resolve(prepare_resume(migrate_config(read_run_config(IMAGE_RUN.folder)))).training
+    assert (training.optimizer, training.warmup_steps) == (optimizer, warmup_steps)
+
+
+def test_run_opens_without_a_learning_rate_of_kfac(caplog):
+    for path in (IMAGE_RUN.config, IMAGE_RUN.given_config):
+        edit_settings(path, "training", optimizer="kfac", learning_rate=0.02)
+    assert migrate_config(read_run_config(IMAGE_RUN.folder)).training.learning_rate == "auto"
+    assert "without training.learning_rate: 0.02" in caplog.text
+
+
 def test_run_with_a_prompt_writer_does_not_resume_on_its_prefixes():
-    edit_config(IMAGE_RUN, "prompts", writer={"path": "shapes"})
+    edit_settings(IMAGE_RUN.config, "prompts", writer={"path": "shapes"})
     assert "prompts.writer" in run_cli_failing("resume", IMAGE_RUN.folder, code=1)
 
 

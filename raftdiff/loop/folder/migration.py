@@ -1,6 +1,6 @@
 """Continue a run of an earlier format: from its LoRA, with the settings that its user gave and the present recipe.
 
-Nothing here writes. A run saves its migrated config.yaml when it has passed all checks of resuming. Its earlier
+Nothing here writes. A run saves its migrated settings when it has passed all checks of resuming. Its earlier
 checkpoints keep their format, and `restore_learner` migrates their state whenever it loads one.
 """
 
@@ -66,7 +66,7 @@ def migrate_config(config: RunConfig) -> RunConfig:
     if not has_earlier_format(paths):
         return config
     given = load_given_config(paths)
-    for dropped in list_dropped_settings(paths.given_config if paths.given_config.is_file() else paths.config).values():
+    for dropped in list_dropped_settings(paths.config).values():
         logger.warning("%s resumes without %s", config.folder, dropped)
     options = [f"algorithm.options.{name}" for name in config.algorithm.options]
     keys = {key for key in (*RECIPE_SETTINGS, *options) if is_open(given, key)}

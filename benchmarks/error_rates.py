@@ -132,7 +132,7 @@ def evaluate(config: RunConfig, scores: Scores, num_seeds: int, base: Evaluation
         guidance_scale=1.0,
         diversity={},
         weights={reward.reported_name: reward.weight for reward in config.rewards},
-        combine=config.combine,
+        combine=config.combine_method,
         judges=[name for name in scores if name not in config.trained_rewards],
         base=base,
     )

@@ -78,7 +78,7 @@ OPTIONS = {
         _describe_algorithm("policy-gradient") | {"sampling": {"rollout_steps": None, "trajectory_sampler": "cps"}},
         "transformer",
     ),
-    "sft": Option(_describe_algorithm("sft"), "rings", "ring"),
+    "sft": Option(_describe_algorithm("sft", preservation_weight=0.0), "rings", "ring"),
     "preservation": Option(_describe_algorithm("sft", preservation_weight=1.0), "rings", "ring"),
     "regularization": Option(_describe_algorithm("sft"), "rings", "ring"),
 }

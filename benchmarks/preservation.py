@@ -20,7 +20,7 @@ METRICS = [CHANGE_WITHOUT_TRIGGER, "ring", "held-out-examples", "reference-simil
 
 
 def main() -> None:
-    args = parse_args(__doc__ or "", seeds=[0, 1, 2], weights=[0.0, 1.0])
+    args = parse_args(__doc__ or "", seeds=[0, 1, 2], weights=[0.0, 0.25, 1.0])
     rows = []
     for seed in args.seeds:
         for weight in args.weights:

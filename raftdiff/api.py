@@ -96,8 +96,8 @@ def align(
             64 images, as the presets do, and language models take 4 rounds of 256 texts (docs/recipe.md#rounds).
         prompts_per_round: maximum number of prompts in each round; None for all. Rounds go through the whole list
             before any prompt repeats.
-        held_out: prompts for evaluation. By default, a fifth of `prompts` is held out (at most 48) if there are at
-            least 40. Otherwise the training prompts are evaluated with other seeds, and the result notes this.
+        held_out: prompts for evaluation. By default, a fifth of `prompts` is held out (8 to 48) if there are at
+            least 20. Otherwise the training prompts are evaluated with other seeds, and the verdict says so.
         held_out_rewards: a reward, or a list of rewards, that is measured but never trained on.
         tokenizer: the tokenizer of a loaded language model.
         name: the name of the run's folder in `output` (by default `runs`). Without it, each call gets a new folder:

@@ -179,7 +179,7 @@ class StartTab:
                     key: gr.Textbox(label=label, min_width=165, **LINE_BOX) for key, label in SETTINGS.items()
                 }
             self.weights = gr.Textbox(label="More rewards and weights", info="Such as: clip=2, jpeg=0.5", **LINE_BOX)
-            hint = "If empty, some of your prompts are held out, provided that there are at least 40."
+            hint = "If empty, some of your prompts are held out, provided that there are at least 20."
             self.held_out = gr.Textbox(label="Held-out prompts", placeholder=hint, **PROMPT_BOX)
         self._sampling_fields = [self.held_out, *(self.settings[key] for key in SAMPLING_SETTINGS)]
 

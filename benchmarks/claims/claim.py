@@ -74,7 +74,7 @@ class Task:
     prefix: str = ""
 
     def config(self, output: str, arm: Arm) -> RunConfig:
-        data = {"data": {"path": str(arm.data(output))}} if arm.data else {}
+        data = {"data": {"path": str(arm.data(output)), "eval_fraction": 0}} if arm.data else {}
         return configure_preset(self.preset, output, self.prefix + arm.name, {**self.settings, **arm.settings, **data})
 
     def run(self, output: str, arm: Arm) -> Result:

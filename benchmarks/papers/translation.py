@@ -116,7 +116,7 @@ def build_config(output: str, seeds: Sequence[int]) -> CompareConfig:
         "tracker": "none",
     }
     methods = {
-        "supervised": {"algorithm": "sft", "data": str(train_path), "rounds": 2},
+        "supervised": {"algorithm": "sft", "data": {"path": str(train_path), "eval_fraction": 0}, "rounds": 2},
         "grow-1-improve-1": rest | {"rounds": 1},
         "grow-1-improve-3": rest | {"rounds": 3},
         "grow-2-improve-3": rest | {"rounds": 6},

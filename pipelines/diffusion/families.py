@@ -14,6 +14,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
+from raftdiff.core.errors import ConfigError
+
 ATTENTION_MODULES = (
     "to_q",
     "to_k",
@@ -138,6 +140,15 @@ FAMILIES: dict[str, dict[str, Any]] = {
     "UnconditionalPipeline": {"conditioning": "none"},  # raftdiff's wrapper of the four above
 }
 """The fields of `Family` that a pipeline class sets, by the name of the class. Its subclasses inherit them."""
+
+
+def check_fp16_supported(class_name: str) -> None:
+    """Raise ConfigError if a pipeline or denoiser of this class overflows in fp16."""
+    if class_name.startswith("ZImage"):  # github.com/Tongyi-MAI/Z-Image, issues 14 and 15
+        raise ConfigError(
+            "Z-Image gives NaN in fp16, the default on a GPU without bf16 such as a T4: use another GPU or model, or "
+            "set model.dtype and training.precision to bf16, which such a GPU emulates slowly"
+        )
 
 
 def get_family(pipeline: Any) -> Family:

@@ -121,6 +121,8 @@ class PipelineRunner:
         self.family = get_family(pipeline)
         self.call_kwargs: Kwargs = {**self.family.call_kwargs, **call_kwargs}
         self.trains_encoders = trains_encoders
+        self.identify_encoder_lora: Callable[[], str] = str
+        """See `PromptCache`. A policy replaces it when it attaches its LoRA."""
         self._mixed_dtypes = mixed_dtypes
         self._progress_context = progress_context
 
@@ -146,8 +148,15 @@ class PipelineRunner:
         encode_prompt = getattr(self.pipeline, self._encode_method_name)
         batched = not isinstance(self.pipeline, ModularPipeline)
         self.prompts = PromptCache(
-            inspect.signature(encode_prompt), folder, batched=batched, trains_encoders=self.trains_encoders
+            inspect.signature(encode_prompt),
+            folder,
+            batched=batched,
+            trains_encoders=self.trains_encoders,
+            identify_lora=self._identify_encoder_lora,
         )
+
+    def _identify_encoder_lora(self) -> str:
+        return self.identify_encoder_lora()
 
     @functools.cached_property
     def schedule(self) -> NoiseSchedule:

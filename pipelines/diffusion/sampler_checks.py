@@ -158,13 +158,6 @@ def _check_distilled_settings(runner: PipelineRunner, sampling: SamplingConfig) 
     steps = sampling.num_inference_steps
     guidance_scale = runner.guidance.default if sampling.guidance_scale is None else sampling.guidance_scale
     if sampling.model_copy(update={"guidance_scale": guidance_scale}).is_distilled:
-        if not sampling.is_distilled:  # the recipe is chosen before the model loads, so it cannot know this default
-            logger.warning(
-                "this model is distilled, but at %d steps it gets the recipe for that only if you state "
-                "sampling.guidance_scale: %g",
-                steps,
-                guidance_scale,
-            )
         return
     # No file of a model records its number of steps, so the user must choose.
     message = (

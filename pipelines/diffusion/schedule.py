@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import inspect
 import math
+from collections.abc import Mapping
+from typing import Any
 
 import numpy as np
 import torch
@@ -50,14 +52,24 @@ def is_edm(scheduler: SchedulerMixin) -> bool:
 
 def is_marked_distilled(pipeline: DiffusionPipeline, schedule: NoiseSchedule) -> bool:
     """Return whether a pipeline's configuration or scheduler shows that it is distilled. Many do not."""
-    scheduler = pipeline.scheduler
-    if type(scheduler).__name__ in ("LCMScheduler", "TCDScheduler"):
-        return True
-    if pipeline.config.get("is_distilled"):  # Flux 2 Klein, Krea 2
-        return True
-    if get_denoiser(pipeline).config.get("time_cond_proj_dim"):  # the guidance embedding of LCM
-        return True
-    # Only distilled models (SD Turbo, SDXL Turbo) start at the last timestep of a schedule with nonzero terminal SNR.
+    is_stated = states_distillation(pipeline.scheduler, pipeline.config, get_denoiser(pipeline).config)
+    return is_stated or has_turbo_schedule(pipeline.scheduler, schedule)
+
+
+def states_distillation(
+    scheduler: object, pipeline_config: Mapping[str, Any], denoiser_config: Mapping[str, Any]
+) -> bool:
+    """Return whether the parts of a pipeline have a mark that only distilled models have."""
+    return bool(
+        type(scheduler).__name__ in ("LCMScheduler", "TCDScheduler")
+        or pipeline_config.get("is_distilled")  # Flux 2 Klein, Krea 2
+        or denoiser_config.get("time_cond_proj_dim")  # the guidance embedding of LCM
+        or denoiser_config.get("flow_map")  # FLUX.3
+    )
+
+
+def has_turbo_schedule(scheduler: SchedulerMixin, schedule: NoiseSchedule) -> bool:
+    """Return whether sampling starts at the last timestep despite a nonzero terminal SNR, as in SD and SDXL Turbo."""
     starts_at_last_timestep = scheduler.config.get("timestep_spacing") == "trailing" and not schedule.is_flow_matching
     return bool(starts_at_last_timestep and schedule.forward.alphas_cumprod[-1] > 1e-3)
 

@@ -88,7 +88,8 @@ class Lora(Adapter):
     """A trainable LoRA on the denoiser of a pipeline, or on a language model.
 
     The constructor attaches it to `pipeline.<name>`, and to the text encoders if `adapter.text_encoders` is set. It
-    does not change the model's output at first, unless it is initialized from `adapter.init_from`.
+    does not change the model's output at first, unless it is initialized from `adapter.init_from`. If that has weights
+    for text encoders that are not trained, they stay as they are, and are saved with the others.
 
     It is saved in diffusers' format if the pipeline can load a LoRA. Language models and other pipelines, such as
     PixArt and HunyuanDiT, use peft's format. The header of each file identifies the base model.
@@ -102,7 +103,8 @@ class Lora(Adapter):
 
     Attributes:
         modules: the components that have a LoRA, by name: the denoiser or language model, then the text encoders.
-        configs: the peft config of each of these components.
+        trained_modules: those of them that are not frozen.
+        configs: the peft config of each of `modules`.
         config: the peft config of the denoiser or language model.
         base_metadata: the header entries that identify the base model.
     """
@@ -118,10 +120,14 @@ class Lora(Adapter):
     ):
         super().__init__(pipeline, name)
         self.base_metadata = {"base_fingerprint": self.fingerprint, "base_dtype": get_base_format(self.denoiser)}
-        encoders = self._find_text_encoders() if adapter.text_encoders else []
-        self.modules = {component: getattr(pipeline, component) for component in (name, *encoders)}
-        initial_state = read_initial_lora(pipeline, self.modules, adapter)
+        initial_state = read_initial_lora(pipeline, adapter)
         initial_by_component = group_by_component(initial_state)
+        encoders = self._choose_text_encoders(adapter, initial_by_component.keys() - {name})
+        self.modules = {component: getattr(pipeline, component) for component in (name, *encoders)}
+        self.trained_modules = self.modules if adapter.text_encoders else {name: self.denoiser}
+        self._frozen_modules = {key: module for key, module in self.modules.items() if key not in self.trained_modules}
+        self._frozen_hash = ""
+        self._are_encoders_enabled = True
 
         if attention is None:
             attention = get_family(pipeline).attention_modules
@@ -149,16 +155,23 @@ class Lora(Adapter):
             for _, layer in self._list_layers():
                 layer.lora_dropout[ADAPTER_NAME] = TrainingDropout(adapter.dropout)
         cast_training_params(list(self.modules.values()), dtype=torch.float32)
+        self._freeze()
+        for module in self._frozen_modules.values():
+            _compat.reapply_group_offloading(module)
 
         self._chat_template = read_chat_template(find_lora_file(adapter.init_from)) if adapter.init_from else None
         self.reference_lora = adapter.init_from if adapter.reference == "start" else None
         self._reference_values: list[torch.Tensor] = []  # of the parameters; empty if the reference is the base model
+        self._frozen_reference: dict[str, torch.Tensor] = {}
+        self._frozen_reference_hash = ""
         if initial_state:
             state = self.load_weights(initial_state)
             self.fingerprint = f"{self.fingerprint}-{hash_lora_weights(state)}"
             self.load_weights(revive_zero_ranks(initial_state))
             if adapter.reference == "start":
                 self._reference_values = [parameter.detach().clone() for parameter in self.parameters()]
+                self._frozen_reference = self._copy_frozen_state()
+                self._frozen_reference_hash = self._frozen_hash
 
     def load_weights(self, weights: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Load weights in the format of `read_lora`, and return them as a `state`.
@@ -175,25 +188,46 @@ class Lora(Adapter):
         self.load_state(state)
         return state
 
-    def _find_text_encoders(self) -> list[str]:
-        """Return the text encoders that the pipeline can load a LoRA for. Raises ConfigError if there are none."""
+    def _choose_text_encoders(self, adapter: AdapterConfig, initial_encoders: Collection[str]) -> list[str]:
+        """Return the text encoders that get a LoRA. Raises ConfigError if diffusers could not load it."""
         save_lora_weights = getattr(self.pipeline, "save_lora_weights", None)
         arguments = inspect.signature(save_lora_weights).parameters if save_lora_weights else {}
         supported = [name for name in TRAINABLE_TEXT_ENCODERS if f"{name}_lora_layers" in arguments]
         encoders = [name for name in supported if getattr(self.pipeline, name) is not None]
-        if not encoders:
+        if adapter.text_encoders and not encoders:
             raise ConfigError(
                 "adapter.text_encoders: diffusers cannot load a LoRA for the text encoders of "
                 f"{type(self.pipeline).__name__}; remove the setting"
             )
+        if unsupported := sorted(set(initial_encoders) - set(encoders)):
+            raise ConfigError(
+                f"adapter.init_from: {adapter.init_from} has weights for the {unsupported[0]}, which diffusers cannot "
+                "load from an exported LoRA; move it to model.loras, to train another LoRA on top of it"
+            )
+        if not adapter.text_encoders:
+            encoders = [name for name in encoders if name in initial_encoders]
+        setting = "adapter.text_encoders" if adapter.text_encoders else "adapter.init_from"
         for name in encoders:
             loaded_loras = list_adapters(getattr(self.pipeline, name))
             if loaded_loras:  # peft would deactivate it
                 raise ConfigError(
-                    f"adapter.text_encoders: the {name} already carries the LoRA {loaded_loras[0]!r}: call "
+                    f"{setting}: the {name} already carries the LoRA {loaded_loras[0]!r}: call "
                     "fuse_lora() and unload_lora_weights(), or remove the setting"
                 )
         return encoders
+
+    def _freeze(self) -> None:
+        """Freeze the text encoders that are not trained. peft unfreezes a LoRA whenever it enables it."""
+        for module in self._frozen_modules.values():
+            module.requires_grad_(False)
+
+    def _copy_frozen_state(self) -> dict[str, torch.Tensor]:
+        frozen = {key: value for key, value in self.state().items() if key.partition(".")[0] in self._frozen_modules}
+        return {key: value.detach().to("cpu", copy=True) for key, value in frozen.items()}
+
+    def identify_frozen_encoders(self) -> str:
+        """Return a hash of the LoRA that the frozen text encoders apply now, or an empty string if they apply none."""
+        return self._frozen_hash if self._frozen_modules and self._are_encoders_enabled else ""
 
     def _list_layers(self) -> list[tuple[str, LoraLayer]]:
         """Return the LoRA layers of all components, each with its name `<component>.<layer>`."""
@@ -210,7 +244,7 @@ class Lora(Adapter):
     def parameters(self) -> list[torch.nn.Parameter]:
         """Return the trainable parameters, those of the text encoders last. See `Adapter.parameters`."""
         parameters: list[torch.nn.Parameter] = []
-        for module in self.modules.values():
+        for module in self.trained_modules.values():
             parameters.extend(parameter for parameter in module.parameters() if parameter.requires_grad)
         return parameters
 
@@ -222,7 +256,7 @@ class Lora(Adapter):
                 yield
             return
         # peft freezes a disabled LoRA, so `parameters` would be empty inside `disabled`.
-        with lora_enabled(list(self.modules.values()), enabled=True):
+        with self._switch(enabled=True), self._use_frozen_reference():
             parameters = self.parameters()
             self._reference_values = [
                 value.to(p.device) for value, p in zip(self._reference_values, parameters, strict=True)
@@ -232,7 +266,31 @@ class Lora(Adapter):
 
     def disabled(self) -> AbstractContextManager[None]:
         """Disable the LoRA layers of all components. See `Adapter.disabled`."""
-        return lora_enabled(list(self.modules.values()), enabled=False)
+        return self._switch(enabled=False)
+
+    @contextmanager
+    def _switch(self, *, enabled: bool) -> Iterator[None]:
+        try:
+            with (
+                lora_enabled(list(self.modules.values()), enabled=enabled),
+                patch_attribute(self, "_are_encoders_enabled", enabled),
+            ):
+                yield
+        finally:
+            self._freeze()
+
+    @contextmanager
+    def _use_frozen_reference(self) -> Iterator[None]:
+        """Context manager that gives the frozen text encoders their initial LoRA, if another one has been loaded."""
+        if self._frozen_hash == self._frozen_reference_hash:
+            yield
+            return
+        loaded_state = self._copy_frozen_state()
+        self.load_state(self._frozen_reference)
+        try:
+            yield
+        finally:
+            self.load_state(loaded_state)
 
     @property
     def is_enabled(self) -> bool:
@@ -269,7 +327,7 @@ class Lora(Adapter):
 
     def merged(self) -> AbstractContextManager[None]:
         """Merge the LoRA if possible. See `Adapter.merged`."""
-        return merge_temporarily(list(self.modules.values())) if self.can_merge else nullcontext()
+        return merge_temporarily(list(self.trained_modules.values())) if self.can_merge else nullcontext()
 
     def _is_zero(self) -> bool:
         """Return whether B is zero in all layers, as it is before the first update."""
@@ -280,7 +338,7 @@ class Lora(Adapter):
 
     def check_gradients(self) -> AbstractContextManager[None]:
         """Check that the backward pass inside the context reaches the LoRA. See `check_lora_gradients`."""
-        return check_lora_gradients(self.modules)
+        return check_lora_gradients(self.trained_modules)
 
     @contextmanager
     def without_dropout(self) -> Iterator[None]:
@@ -319,6 +377,8 @@ class Lora(Adapter):
         """Load the LoRA's tensors. See `Adapter.load_state`."""
         for component, weights in group_by_component(state).items():
             set_peft_model_state_dict(self.modules[component], weights, adapter_name=ADAPTER_NAME)
+        if self._frozen_modules:
+            self._frozen_hash = hash_lora_weights(self._copy_frozen_state())
 
     def load_snippet(self, path: str) -> str:
         """Return code that loads the LoRA with diffusers, or else with peft. See `Adapter.load_snippet`."""
@@ -440,7 +500,12 @@ class Lora(Adapter):
     @contextmanager
     def use_saved(self, path: Path) -> Iterator[None]:
         """Context manager that activates a saved LoRA in place of the trained one."""
-        backups = [(parameter, parameter.detach().clone()) for parameter in self.parameters()]
+        backups = [
+            (parameter, parameter.detach().clone())
+            for _, layer in self._list_layers()
+            for name, parameter in layer.named_parameters()
+            if f".{ADAPTER_NAME}" in name
+        ]
         try:
             with suppress_lora_warnings(), torch.random.fork_rng(devices=[]):
                 self._load_saved(path)
@@ -455,6 +520,7 @@ class Lora(Adapter):
             for parameter, data in backups:  # loading in diffusers casts the LoRA of text encoders to 16 bits
                 parameter.data = data
                 parameter.requires_grad_()
+            self._freeze()
 
 
 def inject_frozen_lora(pipeline: DiffusionPipeline, weights: Mapping[str, torch.Tensor], name: str) -> None:

@@ -6,7 +6,7 @@ import json
 import logging
 import math
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -403,36 +403,20 @@ def revive_zero_ranks(weights: Mapping[str, torch.Tensor]) -> dict[str, torch.Te
     return revived
 
 
-def read_initial_lora(
-    pipeline: DiffusionPipeline, components: Collection[str], adapter: AdapterConfig
-) -> dict[str, torch.Tensor]:
-    """Read the weights of `adapter.init_from` for the trained components, and warn if it has others.
+def read_initial_lora(pipeline: DiffusionPipeline, adapter: AdapterConfig) -> dict[str, torch.Tensor]:
+    """Read the weights of `adapter.init_from`.
 
     Returns:
         The weights in the format of `read_lora`. Empty if `adapter.init_from` is not set.
 
     Raises:
         WeightsError: the LoRA is missing, corrupt, or does not fit this model.
-        ConfigError: it does not match `adapter.rank` or `adapter.method`, or has none of these components.
+        ConfigError: it does not match `adapter.rank` or `adapter.method`.
     """
     path = find_initial_lora(adapter)
     if path is None:
         return {}
-    weights = read_lora(path, pipeline)
-    state = {name: tensor for name, tensor in weights.items() if name.partition(".")[0] in components}
-    if not state:
-        raise ConfigError(
-            f"adapter.init_from: {path} has no weights for {' or '.join(components)}; set adapter.text_encoders to "
-            "continue a LoRA of CLIP text encoders, or move it to model.loras to keep it frozen"
-        )
-    num_skipped = len(weights) - len(state)
-    if num_skipped:
-        logger.warning(
-            "%s also has %d weights for text encoders, and training starts without them: set adapter.text_encoders to "
-            "train them too",
-            path,
-            num_skipped,
-        )
+    state = read_lora(path, pipeline)
     is_dora = any(name.endswith(MAGNITUDE) for name in state)
     if is_dora != (adapter.method == "dora"):
         method = "dora" if is_dora else "lora"

@@ -36,6 +36,7 @@ import numpy as np
 import torch
 from pydantic.dataclasses import dataclass
 
+from raftdiff.config import recipes
 from raftdiff.config.schema import NonNegativeFloat, PositiveFloat, RunConfig, UnitInterval
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError, DataError
@@ -86,6 +87,11 @@ class Ppo(Algorithm):
     supported_policies = (TextPolicy,)
     value_head = True
     trains_on = "own samples"
+
+    @classmethod
+    def recipe(cls, config: RunConfig) -> recipes.Recipe:
+        """Keep the scale of the reward from round to round. See `Algorithm.recipe`."""
+        return recipes.PPO
 
     def validate(self, config: RunConfig) -> None:
         """Reject settings that make training off-policy. See `Algorithm.validate`."""

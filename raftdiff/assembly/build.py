@@ -24,6 +24,7 @@ from raftdiff.data.captions import TrainingData
 from raftdiff.data.references import describe_references, load_references
 from raftdiff.data.user_data import describe_captions
 from raftdiff.loop.run import Run
+from raftdiff.pipelines.diffusion.families import check_fp16_supported
 from raftdiff.reporting.tracking import build_tracker
 from raftdiff.reward_models.requirements import list_columns
 from raftdiff.runtime.checks import CheckLog
@@ -48,7 +49,7 @@ from .devices import (
     resolve_device,
     resolve_dtypes,
 )
-from .prompts import build_other_prompts, resolve_with_prompts
+from .prompts import build_other_prompts, inspect_pipeline, resolve_with_prompts
 from .resolve import (
     create_algorithm,
     resolve,
@@ -129,6 +130,9 @@ def build(
     coverage = check_reward_coverage(config, algorithm, prompts, held_out, reward_objects, allow_code=allow_code)
     device = resolve_device(config, accelerator, None if sharded else pipeline)
     config = resolve_dtypes(config, device, pipeline=pipeline, reward_objects=reward_objects, allow_code=allow_code)
+    uses_fp16 = "fp16" in (config.model.dtype, config.training.precision)
+    if uses_fp16 and config.model.modality == "image" and (signature := inspect_pipeline(config.model, pipeline)):
+        check_fp16_supported(signature.name)
     if not is_user_pipeline:
         _configure_backends(config, device, display)
     data_summary = None
@@ -298,10 +302,10 @@ def _log_distilled_recipe(config: RunConfig, display: Display) -> None:
     """Log if the recipe has chosen the small drift of a distilled model, with which others may learn nothing."""
     drift = config.training.target_drift
     has_small_drift = drift is not None and drift <= DISTILLED_TARGET_DRIFT
-    if config.sampling.is_distilled and has_small_drift and config.training.learning_rate == "auto":
+    if config.model.modality == "image" and has_small_drift and config.training.learning_rate == "auto":
         display.log(
-            f"at {config.sampling.num_inference_steps} steps, the model counts as distilled, so training.target_drift "
-            f"is only {drift:g}; if it is not, see docs/recipe.md#a-distilled-model"
+            f"the model counts as distilled, so training.target_drift is only {drift:g}; if it is not, see "
+            "docs/recipe.md#a-distilled-model"
         )
 
 

@@ -270,7 +270,10 @@ def _check_algorithm(config: RunConfig, algorithm: Algorithm) -> None:
     """Raise ConfigError if one of the resolved settings is incompatible with the algorithm."""
     name = config.algorithm.name
     if config.data and has_data_only_for_reward(config, algorithm):
-        if given := config.data.model_dump(include={"eval_fraction", "mix_ratio"}, exclude_defaults=True):
+        given = config.data.model_dump(include={"eval_fraction", "mix_ratio"}, exclude_defaults=True)
+        if not config.data.eval_fraction:
+            given.pop("eval_fraction", None)
+        if given:
             keys = " and ".join(f"data.{key}" for key in given)
             raise ConfigError(f"with algorithm {name}, all votes train the reward and nothing else: remove {keys}")
         config = config.model_copy(update={"data": None})

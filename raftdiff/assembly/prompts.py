@@ -19,6 +19,7 @@ from raftdiff.data.prompts import PromptSource, is_registered_source, load_promp
 from raftdiff.data.rows import normalize_column
 from raftdiff.data.triggers import add_trigger
 from raftdiff.functional.seeds import take_evenly
+from raftdiff.loop.folder.fingerprints import is_evaluated_on
 from raftdiff.reward_models.requirements import list_columns
 
 from .resolve import create_algorithm, resolve
@@ -45,6 +46,7 @@ EMPTY_SOURCES: tuple[list[str], ...] = ([], [""])  # for unconditional models
 
 HELD_OUT_FRACTION = 0.2
 MIN_HELD_OUT = 8  # confidence intervals over fewer prompts are too wide to be useful
+MIN_TRAINING_PROMPTS = 12  # that must remain
 MAX_HELD_OUT = 48  # as many as the presets evaluate on
 MAX_OTHER_PROMPTS = 24
 GENERAL_PROMPTS = {"image": "packaged:held-out", "text": "packaged:general-text"}
@@ -84,17 +86,27 @@ def inspect_pipeline(model: ModelConfig, pipeline: object) -> PipelineSignature 
     )
 
 
+def is_marked_distilled(config: RunConfig, pipeline: object) -> bool:
+    """Return whether the configuration of a loaded `pipeline`, or else of `model.path`, marks it as distilled."""
+    from raftdiff.pipelines.diffusion.distillation import is_distilled
+
+    # By stating a guidance scale, the user says whether a model with the timesteps of a Turbo model is one.
+    return is_distilled(config.model, pipeline, trusts_schedule=config.sampling.guidance_scale is None)
+
+
 def resolve_with_prompts(
     config: RunConfig,
     pipeline: object = None,
     *,
     trains: bool = True,
     inspect: InspectFn = inspect_pipeline,
+    read_mark: Callable[[RunConfig, object], bool] = is_marked_distilled,
     allow_code: bool = False,
 ) -> tuple[RunConfig, list[Prompt], list[Prompt]]:
-    """Resolve the settings as they were given, with the triggers and the number of the run's prompts.
+    """Resolve the settings as they were given, with the triggers, the number of prompts and the pipeline's marks.
 
-    The arguments and errors are those of `build_prompts`, `resolve` and `resolve_triggers`.
+    `read_mark` is `is_marked_distilled`, or a cached version of it. The other arguments and the errors are those of
+    `build_prompts`, `resolve` and `resolve_triggers`.
 
     Returns:
         The settings that the run uses, its training prompts and its evaluation prompts.
@@ -105,7 +117,10 @@ def resolve_with_prompts(
         config, pipeline, trains=trains, trains_on_prompts=algorithm.trains_on != "data", inspect=inspect
     )
     num_prompts = len(prompts) if trains else math.inf
-    config = resolve(config, num_prompts=num_prompts, num_held_out=len(held_out), allow_code=allow_code)
+    is_distilled = config.model.modality == "image" and not config.sampling.is_distilled and read_mark(config, pipeline)
+    config = resolve(
+        config, num_prompts=num_prompts, num_held_out=len(held_out), is_distilled=is_distilled, allow_code=allow_code
+    )
     return config, prompts, held_out
 
 
@@ -141,7 +156,8 @@ def build_prompts(
         return [], add_triggers(load(config.evaluation.prompts), config.triggers)
     prompts = add_triggers(load(config.prompts.source, require_variety=True), config.triggers)
     if not config.evaluation.prompts:
-        if config.evaluation.hold_out and trains_on_prompts:
+        # Runs of earlier versions held out none of fewer than 40 prompts, and none can be held out afterwards.
+        if config.evaluation.hold_out and trains_on_prompts and not is_evaluated_on(config.folder, prompts):
             return _split_prompts(prompts)
         return prompts, prompts
     given_held_out = load(config.evaluation.prompts)
@@ -193,8 +209,8 @@ def add_triggers(prompts: Sequence[Prompt], triggers: Sequence[str]) -> list[Pro
 
 def _split_prompts(prompts: list[Prompt]) -> tuple[list[Prompt], list[Prompt]]:
     """Split prompts into training and held-out ones. If there are too few, both lists have all prompts."""
-    num_held_out = min(int(HELD_OUT_FRACTION * len(prompts)), MAX_HELD_OUT)
-    if num_held_out < MIN_HELD_OUT:
+    num_held_out = min(max(int(HELD_OUT_FRACTION * len(prompts)), MIN_HELD_OUT), MAX_HELD_OUT)
+    if len(prompts) - num_held_out < MIN_TRAINING_PROMPTS:
         return prompts, prompts
     # Ids are hashes, so this is a random choice that depends neither on the order of the file nor on the run's seed.
     held_out_ids = set(heapq.nsmallest(num_held_out, (prompt.id for prompt in prompts)))

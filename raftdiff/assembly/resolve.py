@@ -17,6 +17,7 @@ from raftdiff.config.schema import (
     ModelConfig,
     RewardConfig,
     RunConfig,
+    SamplingConfig,
     find_reward_conflicts,
 )
 from raftdiff.core.algorithm import Algorithm
@@ -32,10 +33,26 @@ REFERENCE_JUDGE = RewardConfig(
     label="held-out-examples",
     options={"model": "google/siglip-base-patch16-224", "contrast": 0},
 )
+HELD_OUT_EXAMPLE_FRACTION = 0.1
+MIN_EXAMPLES_TO_SPLIT = 20
+MAX_HELD_OUT_EXAMPLES = 64  # their loss is computed in every round
+
+
+class _DistilledSampling(SamplingConfig):
+    """The sampling settings as the recipes see them if the pipeline is marked as distilled."""
+
+    @property
+    def is_distilled(self) -> bool:
+        return True
 
 
 def resolve(
-    config: RunConfig, *, num_prompts: float = math.inf, num_held_out: float = math.inf, allow_code: bool = False
+    config: RunConfig,
+    *,
+    num_prompts: float = math.inf,
+    num_held_out: float = math.inf,
+    is_distilled: bool = False,
+    allow_code: bool = False,
 ) -> RunConfig:
     """Choose the settings that a run leaves open. This reads no files, and gives the same result on every machine.
 
@@ -45,6 +62,7 @@ def resolve(
         config: the settings as they were given.
         num_prompts: the number of training prompts. By default there are enough; `resolve_with_prompts` counts them.
         num_held_out: the same for the evaluation prompts.
+        is_distilled: whether the pipeline is marked as distilled. Otherwise, its steps and guidance decide.
         allow_code: whether names like `module:Class` may be imported.
 
     Returns:
@@ -61,6 +79,10 @@ def resolve(
     small = algorithm_class.takes_small_rounds(fill_rounds(given)) and not given.vote_reward
     given = fill_rounds(given, small=small, num_prompts=num_prompts, num_held_out=num_held_out)
     config = given.model_copy(update={"algorithm": config.algorithm})
+    if is_distilled:
+        given = given.model_copy(update={"sampling": _DistilledSampling(**dict(given.sampling))})
+        if "sampling.rollout_steps" in algorithm_class.recipe(given):  # if it stayed open, it could be lowered later
+            config = fill_open_settings(config, {"sampling.rollout_steps": config.sampling.num_inference_steps})
     for recipe in (algorithm_class.recipe(given), DEFAULTS):
         values = {key: value(given) if callable(value) else value for key, value in recipe.items()}
         config = fill_open_settings(config, values)
@@ -117,6 +139,15 @@ def resolve_data(config: RunConfig, algorithm: Algorithm) -> TrainingData | None
     if config.data is None or has_data_only_for_reward(config, algorithm):
         return None
     return TrainingData(**settings, shows_subject=is_supervised(algorithm) and bool(config.triggers))
+
+
+def choose_eval_fraction(config: RunConfig, algorithm: Algorithm, num_examples: int) -> float:
+    """Return the fraction of the examples in `data.path` to hold out. Example images have their own."""
+    if config.data and config.data.eval_fraction is not None:
+        return config.data.eval_fraction
+    if not is_supervised(algorithm) or config.references or num_examples < MIN_EXAMPLES_TO_SPLIT:
+        return 0.0
+    return min(HELD_OUT_EXAMPLE_FRACTION, MAX_HELD_OUT_EXAMPLES / num_examples)
 
 
 def resolve_regularization_data(config: RunConfig, algorithm: Algorithm) -> TrainingData | None:

@@ -15,7 +15,7 @@ from typing import Any, cast
 from raftdiff.core.errors import ConfigError
 
 from .open_settings import fill_open_settings
-from .schema import RunConfig, list_adamw_settings, list_kfac_obstacles
+from .schema import DEFAULT_COMBINE, RunConfig, list_adamw_settings, list_kfac_obstacles
 
 Recipe = dict[str, Any]
 """Settings by dotted key. Each is a value, or a function that computes it from the `RunConfig`."""
@@ -24,6 +24,7 @@ TARGET_DRIFTS = {"image": 0.1, "text": 0.03}
 DISTILLED_TARGET_DRIFT = 0.02  # the drift is relative to the denoising error, which is large for a distilled model
 KFAC_TARGET_DRIFT = 0.06
 KL_WEIGHT = 0.6  # of the natural-gradient step
+PRESERVATION_WEIGHT = 0.25  # 1 costs more likeness (docs/example-images.md#other-prompts)
 EARLY_STEP_FRACTION = 0.4  # later steps have the largest policy gradients, but their noise hardly changes the image
 MAX_ROLLOUT_STEPS = 10  # as in the published recipes for SD 3.5 (arXiv 2505.05470)
 
@@ -118,9 +119,10 @@ def _count_samples_of_small_round(config: RunConfig, num_prompts: float) -> int:
     return max(math.ceil(num_images / min(num_prompts, per_round)), 2 * num_winners)
 
 
-# -- all algorithms. `ppo`, and `sft` without example images, change none of these ------------------------------------
+# -- all algorithms ---------------------------------------------------------------------------------------------------
 
 DEFAULTS: Recipe = {
+    "combine": DEFAULT_COMBINE,
     "adapter.targets": "linear",
     "adapter.rank": 16,
     "training.optimizer": "adamw",
@@ -243,6 +245,12 @@ POLICY_GRADIENT_IMAGES: Recipe = {
     "training.target_drift": _choose_target_drift,
 }
 
+# -- ppo (texts only) -------------------------------------------------------------------------------------------------
+
+PPO: Recipe = {  # standardizing each round would hide the model's progress from the value head
+    "combine": lambda config: "sum" if len(config.trained_rewards) == 1 else "weighted-linear"
+}
+
 # -- reward-gradient (images only) ------------------------------------------------------------------------------------
 
 REWARD_GRADIENT: Recipe = {
@@ -256,9 +264,18 @@ REFL = REWARD_GRADIENT | {  # its default variant
 }
 ALIGNPROP = REWARD_GRADIENT | {"algorithm.options.last_steps": lambda config: config.sampling.num_rollout_steps}
 
-# -- sft on example images. Steps and batch size are those of diffusers' DreamBooth example for SDXL ------------------
+# -- sft. On example images, steps and batch size are those of diffusers' DreamBooth example for SDXL -----------------
 
+
+def _choose_preservation_weight(config: RunConfig) -> float:
+    """Keep a subject out of the prompts without its trigger, unless regularization images are there for that."""
+    has_regularization = config.references is not None and not config.has_only_example_images
+    return PRESERVATION_WEIGHT if config.triggers and not has_regularization else 0.0
+
+
+SFT: Recipe = {"algorithm.options.preservation_weight": _choose_preservation_weight}
 SFT_EXAMPLE_IMAGES: Recipe = {
+    **SFT,
     "adapter.targets": "all",  # a UNet learns a new shape only with its convolutions
     "training.steps": lambda config: math.ceil(500 / config.rounds),
     "training.batch_size": 4,

@@ -549,9 +549,9 @@ class EvaluationConfig(BaseConfig):
     """Held-out prompts, in any form that `prompts.source` takes. They are removed from the training prompts. If absent,
     `hold_out` decides."""
     hold_out: bool = True
-    """Without `evaluation.prompts`: hold out a fifth of `prompts.source`, at most 48 prompts, if it has at least 40. If
+    """Without `evaluation.prompts`: hold out a fifth of `prompts.source`, 8 to 48 prompts, if it has at least 20. If
     it has fewer, or with `false`, the training prompts are evaluated with seeds that training never uses, and the
-    result notes this. Algorithms that train only on your data evaluate on all of `prompts.source`."""
+    verdict says so. Algorithms that train only on your data evaluate on all of `prompts.source`."""
     verify_rewards: bool = True
     """When a run resumes, score some of the base model's samples again, and stop if a reward has changed. Turn it off
     for a reward that keeps state between calls."""
@@ -606,10 +606,10 @@ class DataConfig(ShorthandConfig):
     does not start, but example images are trained with their trigger."""
     limit: PositiveInt | None = None
     """Number of examples to use, from the first one on; all if absent."""
-    eval_fraction: FractionBelowOne = 0.0
+    eval_fraction: FractionBelowOne | None = None
     """Fraction of prompts whose preference pairs are held out for evaluation
-    (docs/dpo-and-policy-gradients.md#held-out-pairs). `sft` holds out their examples, and stops when the loss on them
-    rises."""
+    (docs/dpo-and-policy-gradients.md#held-out-pairs); none if absent. `sft` holds out this fraction of its examples,
+    and stops when the loss on them rises. If absent, that is a tenth, at most 64, if there are at least 20."""
     mix_ratio: FractionBelowOne = 0.25
     """Fraction of each round's training set that comes from this data. Algorithms that train on it alone (`sft`,
     offline `dpo`) use all of it, and ReST selects from it as from generated samples."""
@@ -657,6 +657,7 @@ class ReferencesConfig(ShorthandConfig):
 
 REFERENCE_REWARD = "reference-similarity"
 PREFERENCE_REWARD = "preference"
+DEFAULT_COMBINE: CombineMethod = "standardized"
 
 
 class RunConfig(BaseConfig):
@@ -684,11 +685,11 @@ class RunConfig(BaseConfig):
     rewards: RewardConfigList = DEFAULT_REWARDS
     """Rewards to train on, as a weighted combination. `{from: runs/demo/preference/weights.yaml}` takes the list
     `rewards` of another file (docs/ai-feedback.md#how-to-run-it)."""
-    combine: CombineMethod = "standardized"
+    combine: CombineMethod | None = None
     """How to combine the rewards. `sum` adds the weighted raw values. `standardized` adds weighted values standardized
     over the round's samples, with equal spreads within prompts.
     The others are the formulas of docs/rewards.md#combining, on values standardized over all
-    samples so far."""
+    samples so far. If absent, `standardized`, but `ppo` takes `sum` for one reward and `weighted-linear` for more."""
     algorithm: AlgorithmConfig = AlgorithmConfig()
     sampling: SamplingConfig = SamplingConfig()
     training: TrainingConfig = TrainingConfig()
@@ -735,6 +736,11 @@ class RunConfig(BaseConfig):
     def trained_rewards(self) -> list[str]:
         """The reported names of the rewards that are trained on."""
         return [reward.reported_name for reward in self.rewards if reward.weight]
+
+    @property
+    def combine_method(self) -> CombineMethod:
+        """`combine`, or its default if neither the user nor a recipe has set it."""
+        return self.combine or DEFAULT_COMBINE
 
     @property
     def vote_reward(self) -> RewardConfig | None:

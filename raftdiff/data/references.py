@@ -15,6 +15,7 @@ from PIL import Image, ImageOps
 from raftdiff.config.schema import ReferencesConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.references import ReferenceImage, ReferenceSet
+from raftdiff.functional.near_copies import choose_held_out_images, make_thumbnail
 from raftdiff.storage.cache_paths import describe_file
 from raftdiff.storage.file_errors import wrap_read_errors
 
@@ -69,7 +70,7 @@ def iter_reference_rows(data: TrainingData, files: Collection[str] | None = None
 
 
 def load_references(config: ReferencesConfig) -> ReferenceSet:
-    """Decode all example images to check them, and hold some out.
+    """Decode all example images to check them, and hold some out, each with its near copies.
 
     Args:
         config: the folders. Subfolders are included; captions, masks and the files of other trainers are ignored.
@@ -91,11 +92,13 @@ def load_references(config: ReferencesConfig) -> ReferenceSet:
     _check_no_duplicates([*liked, *disliked])
     _check_no_other_images(Path(config.path), liked)
 
-    num_held_out = 0
+    held_out_indices: set[int] = set()
     if config.eval_fraction:
-        num_held_out = round(config.eval_fraction * len(liked))
-        num_held_out = min(max(1, num_held_out), len(liked) - 1)
-    return ReferenceSet(train=liked[num_held_out:], held_out=liked[:num_held_out], disliked=disliked)
+        count = min(max(1, round(config.eval_fraction * len(liked))), len(liked) - 1)
+        thumbnails = [_read_thumbnail(image.path, image.digest) for image in liked]
+        held_out_indices = choose_held_out_images(thumbnails, count)
+    train = [image for index, image in enumerate(liked) if index not in held_out_indices]
+    return ReferenceSet(train=train, held_out=[liked[index] for index in sorted(held_out_indices)], disliked=disliked)
 
 
 def describe_references(references: ReferenceSet, *, is_trained_on: bool) -> str:
@@ -152,6 +155,11 @@ def _check_no_other_images(folder: Path, images: Sequence[ReferenceImage]) -> No
 def _hash_pixels(path: Path, cache_key: bytes) -> str:
     image = _decode_and_shrink(path, cache_key)
     return hashlib.sha256(f"{image.size}".encode() + image.tobytes()).hexdigest()[:16]
+
+
+@lru_cache(MAX_CACHED_DIGESTS)
+def _read_thumbnail(path: Path, cache_key: str) -> bytes:
+    return make_thumbnail(open_reference(path))
 
 
 def _check_no_duplicates(images: Sequence[ReferenceImage]) -> None:

@@ -22,6 +22,7 @@ from .intervals import prompt_interval, proportion_interval
 MIN_SCALE = 1e-3
 MAX_SCALE = 1e3
 
+MIN_STRENGTH = 0.1  # of a weight relative to its interval; a weight of 0 would need infinitely many pairs
 RIDGE_PENALTY = 3.0  # for differences of features with a mean norm of 1
 MAX_VALIDATED_PAIRS = 2000  # they give the accuracy to about one point
 
@@ -221,6 +222,15 @@ def fit_objective_weights(
             )
         )
     return weights
+
+
+def estimate_pair_factor(weights: Sequence[ObjectiveWeight]) -> float:
+    """Return how many times as many pairs it takes until the interval of some weight excludes 0. Below 1 if one does.
+
+    Intervals shrink with the square root of the number of pairs. This assumes that the weights stay as they are.
+    """
+    strength = max(abs(weight.weight) / max((weight.high - weight.low) / 2, 1e-12) for weight in weights)
+    return max(strength, MIN_STRENGTH) ** -2
 
 
 def fit_weights(names: Sequence[str], difference_NR: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:

@@ -88,6 +88,7 @@ def _keep_side_metrics(new: PairedEvaluation, old: PairedEvaluation) -> PairedEv
         first, *others = evaluations
         metrics = {name: value for name, value in source.metrics.items() if name not in source.per_sample}
         gains = {name: value for name, value in source.gains.items() if name in metrics}
+        first = replace(first, is_on_training_prompts=source.is_on_training_prompts)
         return replace(first, metrics={**first.metrics, **metrics}, gains={**first.gains, **gains}), *others
 
     return replace(new, base=merge(new.base, old.base[0]), aligned=merge(new.aligned, old.aligned[0]))

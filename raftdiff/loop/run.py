@@ -96,18 +96,23 @@ class Run:
         object.__setattr__(self, "config", fill_rounds(self.config))  # if it is constructed by hand
 
     @cached_property
-    def overlap_warning(self) -> str | None:
-        """A warning if the run also trains on evaluation prompts, as prompts or as captions of its data."""
+    def num_seen_prompts(self) -> int:
+        """The number of evaluation prompts that the run also trains on, as prompts or as captions of its data."""
         if not self.policy.is_conditional:  # only the rewards read its single prompt
-            return None
+            return 0
         trained_ids = {example.sample.prompt.id for example in self.data}
         if self.algorithm.trains_on != "data":
             trained_ids.update(prompt.id for prompt in self.prompts)
-        seen = [prompt for prompt in self.held_out if prompt.id in trained_ids]
-        if not seen:
+        return sum(prompt.id in trained_ids for prompt in self.held_out)
+
+    @property
+    def overlap_warning(self) -> str | None:
+        """A warning if the run also trains on evaluation prompts."""
+        num_seen = self.num_seen_prompts
+        if not num_seen:
             return None
         return (
-            f"{len(seen)} of the {len(self.held_out)} evaluation prompts are also training prompts, so the gains may "
+            f"{num_seen} of the {len(self.held_out)} evaluation prompts are also training prompts, so the gains may "
             "be smaller on new prompts. Set evaluation.prompts to others to measure that."
         )
 

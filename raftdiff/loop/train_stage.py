@@ -85,7 +85,7 @@ def _make_differentiable_reward(run: Run, base: Evaluation) -> ImageRewardFn | N
         return None
     moments = compute_base_moments(base, run.reward_weights)
     return partial(
-        compute_differentiable_reward, run.rewards, run.config.combine, moments, cap=run.algorithm.reward_cap
+        compute_differentiable_reward, run.rewards, run.config.combine_method, moments, cap=run.algorithm.reward_cap
     )
 
 

@@ -227,7 +227,7 @@ def _backpropagate(run: Run, example: Example) -> None:
     reward = None
     if run.algorithm.needs_reward_gradients:
         moments = {weighted.reward.name: UNIT_MOMENTS for weighted in run.rewards}
-        reward = partial(compute_differentiable_reward, run.rewards, config.combine, moments)
+        reward = partial(compute_differentiable_reward, run.rewards, config.combine_method, moments)
     gradients = Learner(run.policy, run.algorithm, config, accelerator=run.accelerator).gradients
     gradients.reward = reward
     try:

@@ -18,7 +18,7 @@ from pathlib import Path
 from pydantic import TypeAdapter
 
 from raftdiff.assembly.checks import check_rewards
-from raftdiff.assembly.prompts import PipelineSignature, inspect_pipeline
+from raftdiff.assembly.prompts import PipelineSignature, inspect_pipeline, is_marked_distilled
 from raftdiff.assembly.rewards import list_model_sizes
 from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.errors import RaftdiffError
@@ -80,6 +80,26 @@ def inspect_pipeline_cached(model: ModelConfig, pipeline: object) -> PipelineSig
     return signature
 
 
+def is_marked_distilled_cached(config: RunConfig, pipeline: object) -> bool:
+    """Return the result of `is_marked_distilled`, from the cache if possible."""
+    model = config.model
+    if pipeline is not None or model.path in MODELS.names():
+        return is_marked_distilled(config, pipeline)
+    try:
+        model_files = _read_model_files(model)
+    except (RaftdiffError, OSError, ValueError):
+        return False
+    has_guidance = config.sampling.guidance_scale is not None
+    entry = _get_entry_path("distilled", model.path, model.revision, model.scheduler, has_guidance, model_files)
+    serializer = TypeAdapter(bool)
+    with suppress(OSError, ValueError):
+        return serializer.validate_json(entry.read_bytes())
+    is_distilled = is_marked_distilled(config, None)
+    if _read_model_files(model) == model_files:
+        _write_entry(entry, serializer.dump_json(is_distilled))
+    return is_distilled
+
+
 def check_rewards_cached(
     config: RunConfig, reward_objects: Mapping[str, Reward], *, needs_gradients: bool, allow_code: bool
 ) -> None:
@@ -124,7 +144,11 @@ def _read_model_files(model: ModelConfig) -> dict[str, bytes]:
         if model_index is None:
             return {}
         folder = model_index.parent
-    files = [*sorted(folder.glob("*model_index.json")), *sorted(folder.glob("*/config.json"))]
+    files = [
+        *sorted(folder.glob("*model_index.json")),
+        *sorted(folder.glob("*/config.json")),
+        *sorted(folder.glob("*/scheduler_config.json")),
+    ]
     return {str(file): file.read_bytes() for file in files}
 
 

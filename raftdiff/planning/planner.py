@@ -13,7 +13,7 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.runtime.network.hub_kernels import block_hub_kernels
 from raftdiff.runtime.processes.import_warnings import suppress_import_warnings
 
-from .cache import check_rewards_cached, inspect_pipeline_cached
+from .cache import check_rewards_cached, inspect_pipeline_cached, is_marked_distilled_cached
 from .gpus import DEFAULT_GPU, detect_local_gpu, find_gpu
 from .plan import Plan
 from .static_plan import build_static_plan
@@ -64,7 +64,9 @@ def plan_run(
     if named_gpu and probe:
         raise ConfigError("--probe measures this machine, so it cannot plan for --gpu; remove one of them")
     check_run(resolve(config, allow_code=allow_code), allow_code=allow_code, reward_check=check_rewards_cached)
-    config, prompts, held_out = resolve_with_prompts(config, inspect=inspect_pipeline_cached, allow_code=allow_code)
+    config, prompts, held_out = resolve_with_prompts(
+        config, inspect=inspect_pipeline_cached, read_mark=is_marked_distilled_cached, allow_code=allow_code
+    )
     algorithm = create_algorithm(config, allow_code=allow_code)
     if not probe:
         target_gpu = named_gpu or detect_local_gpu(config.model.device) or find_gpu(DEFAULT_GPU)

@@ -11,13 +11,19 @@ import torch
 
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.assembly.prompts import build_other_prompts, build_prompts
-from raftdiff.assembly.resolve import resolve_data, resolve_held_out_examples, resolve_regularization_data
+from raftdiff.assembly.resolve import (
+    choose_eval_fraction,
+    resolve_data,
+    resolve_held_out_examples,
+    resolve_regularization_data,
+)
 from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import Prompt, Trajectory
 from raftdiff.data.user_data import count_images
 from raftdiff.loop.budget import NUM_NOISE_DRAWS
+from raftdiff.pipelines.diffusion.families import check_fp16_supported
 
 from .cache import inspect_pipeline_cached
 from .estimate import ResourceEstimate, estimate_resources
@@ -51,6 +57,7 @@ def build_static_plan(
         The plan. It has a `speed` if there is a `gpu` and `estimate_resources` supports the run.
 
     Raises:
+        ConfigError: the model does not work in the precision that it would get on the GPU.
         DataError: the prompts or the data cannot be used.
         WeightsError: the configuration of the pipeline is needed and cannot be read.
     """
@@ -64,7 +71,7 @@ def build_static_plan(
         counts = InputCounts(len(prompts), len(held_out), _count_examples(config, algorithm), len(other_prompts))
         if config.model.modality == "text":
             num_tokens = _count_tokens(config, [*prompts, *held_out])
-    num_held_out_data = round(counts.data * config.data.eval_fraction) if config.data else 0
+    num_held_out_data = round(counts.data * choose_eval_fraction(config, algorithm, counts.data))
     num_training_data = counts.data - num_held_out_data
     if held_out_examples := resolve_held_out_examples(config, algorithm):
         num_held_out_data = count_images(held_out_examples)
@@ -82,6 +89,7 @@ def build_static_plan(
     sampling = config.sampling.model_copy(update={"guidance_scale": guidance_scale})
     resources = None
     if gpu:
+        _check_precision(_resolve_dtypes(config, gpu))
         resources = estimate_resources(
             _resolve_dtypes(config, gpu).model_copy(update={"sampling": sampling}), algorithm
         )
@@ -122,6 +130,19 @@ def _resolve_dtypes(config: RunConfig, gpu: GpuSpec) -> RunConfig:
     if training.precision == "auto":
         training = training.model_copy(update={"precision": dtype})
     return config.model_copy(update={"model": model, "training": training})
+
+
+def _check_precision(config: RunConfig) -> None:
+    """Raise ConfigError if the run would compute in fp16, and its model overflows there."""
+    if config.model.modality != "image" or "fp16" not in (config.model.dtype, config.training.precision):
+        return
+    if signature := inspect_pipeline_cached(config.model, None):
+        check_fp16_supported(signature.name)
+        return
+    from .architecture import get_known_architecture  # imports diffusers
+
+    for component in (get_known_architecture(config.model.path) or {}).values():  # it is not downloaded yet
+        check_fp16_supported(component["class_name"])
 
 
 def _count_examples(config: RunConfig, algorithm: Algorithm) -> int:

@@ -142,8 +142,9 @@ def _format_count(count: float) -> str:
 def _choose_ticks(low: float, high: float) -> tuple[list[float], int]:
     """Choose about four round numbers that span `low` to `high`, and the number of decimals they need."""
     if high - low <= 1e-9 * max(abs(low), abs(high), 1e-9):
-        low -= 0.5
-        high += 0.5
+        margin = max(0.5, 0.01 * abs(high))  # a fixed one would be lost in the rounding of a huge value
+        low -= margin
+        high += margin
     min_step = (high - low) / 3
     magnitude = 10.0 ** math.floor(math.log10(min_step))
     step = magnitude * next(factor for factor in (1, 2, 5, 10) if factor * magnitude >= min_step * 0.999)

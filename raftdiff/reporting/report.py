@@ -143,7 +143,7 @@ def write_evaluation_report(
         seeds_per_prompt=pair.seeds_per_prompt,
         tables=group_by_guidance(build_metric_rows(pair.base, pair.aligned, config.trained_rewards, config.penalties)),
         metrics=pair.base[0].metrics,
-        combine=config.combine,
+        combine=config.combine_method,
         first_pairs=pair_views[:NUM_FIRST_PAIRS],
         more_pairs=pair_views[NUM_FIRST_PAIRS:],
         other_pairs=view_part("other-prompts"),

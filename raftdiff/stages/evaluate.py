@@ -287,7 +287,7 @@ class _Evaluator:
             samples,
             values,
             weights=weights,
-            combine=config.combine,
+            combine=config.combine_method,
             statistics=compute_statistics(samples, signatures, base_signatures),
             guidance_scale=scale,
             diversity=diversity,

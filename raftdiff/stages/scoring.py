@@ -94,7 +94,7 @@ def score_groups(
             values = {name: torch.cat([value_N, data_values[name]]) for name, value_N in values.items()}
         inapplicable = mask_inapplicable(candidates, weighted_rewards)
         _warn_if_no_reward_applies(inapplicable, weights)
-        combination = RewardCombination(weights=weights, method=config.combine, moments=history.moments)
+        combination = RewardCombination(weights=weights, method=config.combine_method, moments=history.moments)
         return group_scored_samples(combine_rewards(candidates, values, combination, inapplicable))
 
 

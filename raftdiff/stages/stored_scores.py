@@ -26,7 +26,7 @@ def build_combination(config: RunConfig, reports: Sequence[RoundReport], *, samp
     """
     return RewardCombination(
         weights={reward.reported_name: reward.weight for reward in config.rewards},
-        method=config.combine,
+        method=config.combine_method,
         moments=next((report.moments for report in reports if report.phase.sampled_round == sampled_round), {}),
     )
 

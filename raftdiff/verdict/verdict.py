@@ -49,6 +49,7 @@ from .wording import (
 GOOD_COUNT = 48  # of evaluation prompts, seeds or pairs (docs/results.md#error-rates)
 MAX_EVAL_FRACTION = 0.5  # of the pairs; advice holds out no more
 ON_OTHER_PROMPTS = "on other kinds of prompts"
+ONLY_THESE_PROMPTS = "this holds only for the prompts that it was trained on"
 
 Kind = Literal["unchanged", "broken", "collapsed", "over-optimized", "inconclusive", "unimproved", "healthy"]
 SEVERITY: dict[Kind, int] = {
@@ -209,6 +210,8 @@ def judge_model(
     if config.adapter.init_from and config.adapter.reference == "start" and not has_run:  # a run's report says so
         sentences.append(f"Here, the base model includes the LoRA {config.adapter.init_from}.")
         summary += "; it was compared with the LoRA that it started from"
+    if final["held-out"].aligned[0].is_on_training_prompts:
+        summary += f"; {ONLY_THESE_PROMPTS}"
     message = " ".join(sentences)
     advice = decisive.advice if has_run else _advise_without_run(evidence, round, decisive)
     return Verdict(kind=decisive.kind, round=round, summary=f"{summary}.", message=message, advice=advice)
@@ -505,7 +508,7 @@ def _advise_on_truncation(history: History) -> str:
 def _advise_larger_evaluation(evidence: History, count: int) -> str:
     config = evidence.config
     if evidence.objective == HELD_OUT_PAIRS:
-        fraction = config.data.eval_fraction if config.data else 0.0
+        fraction = (config.data and config.data.eval_fraction) or 0.0
         if not 0 < fraction < MAX_EVAL_FRACTION:
             return f"To measure the gain, add pairs to `data.path` until {GOOD_COUNT} are held out."
         remedy = format_settings({"data.eval_fraction": min(MAX_EVAL_FRACTION, fraction * GOOD_COUNT / max(1, count))})

@@ -8,7 +8,7 @@ from pathlib import Path
 from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.assembly.devices import build_accelerator, resolve_device, resolve_dtypes
-from raftdiff.assembly.prompts import build_prompts
+from raftdiff.assembly.prompts import build_prompts, resolve_with_prompts
 from raftdiff.assembly.resolve import create_algorithm, resolve
 from raftdiff.assembly.triggers import resolve_triggers
 from raftdiff.config.comparison import CompareConfig, load_compare_config
@@ -74,13 +74,15 @@ def compare_methods(
         config = load_compare_config(expand_path(config))
     runs = config.runs()
     runs = _share_triggers(runs, allow_code=allow_code)
+    runs = _share_reward_scale(runs, allow_code=allow_code)
     _check_same_held_out([run_config for _, run_config in runs])
 
     outcomes: list[RunOutcome] = []
     for method, given_config in runs:
         given_config = keep_default_rounds(given_config)
         device = resolve_device(given_config, build_accelerator(given_config))
-        run_config = resolve_dtypes(resolve(given_config, allow_code=allow_code), device)  # as it is saved
+        resolved, _, _ = resolve_with_prompts(given_config, allow_code=allow_code)
+        run_config = resolve_dtypes(resolved, device)  # as it is saved
         saved_path = run_config.paths.config
         is_started = saved_path.exists()
         if has_earlier_format(run_config.paths):
@@ -96,7 +98,6 @@ def compare_methods(
                 display.log(f"{run_config.name}:")
                 try:
                     run = build(given_config, rewards=rewards, allow_code=allow_code, display=display)
-                    run_config = run.config  # few prompts get more samples
                     if not is_started:
                         _reuse_base_samples(outcomes, run)
                     run_rounds(run, resume=is_started)
@@ -118,6 +119,15 @@ def _share_triggers(runs: Sequence[tuple[str, RunConfig]], *, allow_code: bool) 
         found += resolve_triggers(config, create_algorithm(config, allow_code=allow_code)).adapter.triggers or []
     shared = {"adapter.triggers": list(dict.fromkeys(found)) or None}
     return [(method, close_triggers(fill_open_settings(config, shared))) for method, config in runs]
+
+
+def _share_reward_scale(runs: Sequence[tuple[str, RunConfig]], *, allow_code: bool) -> list[tuple[str, RunConfig]]:
+    """Replace a default `combine: sum` if other runs standardize their rewards, so that all gains have one unit."""
+    is_raw = [resolve(config, allow_code=allow_code).combine == "sum" for _, config in runs]
+    return [
+        (method, fill_open_settings(config, {"combine": "weighted-linear"}) if raw and not all(is_raw) else config)
+        for (method, config), raw in zip(runs, is_raw, strict=True)
+    ]
 
 
 def _check_same_held_out(configs: Sequence[RunConfig]) -> None:

@@ -349,14 +349,14 @@ def _evaluate_run(
             loaded_run = build(
                 config, pipeline=saved.pipeline, rewards=rewards, allow_code=allow_code, trains=False, display=display
             )
+            if prompts is not None:
+                with suppress(DataError):  # the run's training prompts may not be on this machine
+                    training_prompts, _ = build_prompts(saved.config)
+                    loaded_run = replace(loaded_run, prompts=training_prompts)
             _load_adapter(saved, loaded_run, round, strength)
             final = repeat_final_evaluation(loaded_run, round, num_candidates)
     if prompts is None:
         final["held-out"] = correct_for_choice(history, final["held-out"])
-    else:
-        with suppress(DataError):  # the run's training prompts may not be on this machine
-            training_prompts, _ = build_prompts(saved.config)
-            loaded_run = replace(loaded_run, prompts=training_prompts)
     # Votes say nothing about another use of the LoRA.
     changes = (prompts, overrides["evaluation"]["guidance_scales"], *overrides["sampling"].values())
     is_as_voted = strength == 1 and not saved.is_other_model and all(value is None for value in changes)

@@ -9,6 +9,7 @@ The results are stored in the run folder:
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -27,6 +28,7 @@ from raftdiff.core.types import Interval
 from raftdiff.functional.preferences import (
     ObjectiveWeight,
     cross_validate,
+    estimate_pair_factor,
     fit_objective_weights,
     pairwise_accuracy,
     split_by_prompt,
@@ -147,7 +149,7 @@ def fit_principle_weights(
         The weights, and the accuracy of the weighted sum and of each model.
 
     Raises:
-        DataError: there are no overall labels, no preference models, or too few pairs for finite weights.
+        DataError: there are no overall labels, no preference models, or too few pairs to tell any weight from 0.
         WeightsError: a preference model is corrupt.
         StorageError: the folder of the models is a link, or cannot be written.
 
@@ -188,6 +190,13 @@ def fit_principle_weights(
     difference_NR = np.stack([differences[principle] for principle in principles], axis=1)
     weights = fit_objective_weights(principles, difference_NR, prompt_ids)
     combined_difference_N = cross_validate(principles, difference_NR, prompt_ids)
+    if all(weight.low <= 0 <= weight.high for weight in weights):
+        num_missing = max(1, math.ceil((estimate_pair_factor(weights) - 1) * len(preferences)))
+        raise DataError(
+            f"the interval of every weight contains 0, so the {len(preferences):,} pairs with a preference for "
+            f"{overall!r} do not show which principle matters: label about {num_missing:,} more pairs, if possible of "
+            "other prompts"
+        )
     result = PrincipleWeights(
         overall=overall,
         weights=weights,

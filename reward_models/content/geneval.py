@@ -214,15 +214,16 @@ def check_requirements(
 
     Yields:
         Whether each check passes: the count of each included object, followed by its color and its position if they
-        are required, and then one result for each excluded object.
+        are required, and then one result for each excluded object. As in the benchmark, only the `count` most confident
+        boxes have their color and position checked.
     """
     best_boxes = [detections[requirement.name][: requirement.count] for requirement in include]
     for requirement, boxes in zip(include, best_boxes, strict=True):
         has_count = len(boxes) == requirement.count
         yield has_count
         if requirement.color:
-            colors = classify_colors(detections[requirement.name], requirement.name)
-            yield colors.count(requirement.color) >= requirement.count
+            colors = classify_colors(boxes, requirement.name)
+            yield colors.count(requirement.color) == requirement.count
         if requirement.position:
             relation, target_index = requirement.position
             target_boxes = best_boxes[target_index]

@@ -47,7 +47,7 @@ class OcrReward(SampleReward):
         """Load the models that the RapidOCR package includes. They run on the CPU.
 
         Args:
-            rule: `words` for `word_similarity`, or `flow-grpo` for the published `edit_similarity`.
+            rule: `words` for `word_similarity`, or `flow-grpo` for the published `edit_similarity` of the first quote.
 
         Raises:
             ConfigError: the rule is unknown.
@@ -65,7 +65,7 @@ class OcrReward(SampleReward):
         if not result.txts:
             return 0.0
         if self._rule == "flow-grpo":
-            return edit_similarity(_join_without_spaces(quotes), _join_without_spaces(result.txts))
+            return edit_similarity(_join_without_spaces(quotes[:1]), _join_without_spaces(result.txts))
 
         # RapidOCR reads a line that is upside down, and its result does not tell. So classify the angles again.
         _, angles = self._ocr.cls_and_rotate(self._ocr.crop_text_regions(result.img, result.boxes))

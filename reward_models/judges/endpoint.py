@@ -29,7 +29,7 @@ from raftdiff.storage.cache_paths import get_cache_path
 from raftdiff.storage.images import to_png
 
 from .answer_cache import AnswerCache, Probe
-from .judge import Answer, ModelJudge, Question, Usage
+from .judge import Answer, ModelJudge, Question, Usage, match_answer
 from .log_probs import ListedAnswers, has_log_probs, read_first_top_tokens, read_listed_answers
 
 NUM_TOP_TOKENS = 20  # the limit of OpenAI, ollama and, by default, vLLM
@@ -354,9 +354,10 @@ def _read_text(choice: Json, *, thinks: bool = False, length_option: str = "max_
 
 def _to_certain_answer(text: str, answers: Sequence[str]) -> Answer:
     """Give all probability to the answer that is the text. Raise RequestError if there is none."""
-    if text not in answers:
+    chosen = match_answer(text, answers)
+    if chosen is None:
         raise RequestError(f"the judge returned {text[:40]!r} instead of one of {', '.join(answers)}")
-    return {answer: 0.0 if answer == text else -math.inf for answer in answers}
+    return {answer: 0.0 if answer == chosen else -math.inf for answer in answers}
 
 
 def _is_valid_answer(cached: Json, answers: Sequence[str]) -> bool:

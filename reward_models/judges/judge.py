@@ -101,6 +101,16 @@ class Question:
         return [item for item in self.content if not isinstance(item, str)]
 
 
+def list_spellings(answer: str) -> set[str]:
+    """Return the texts that count as an answer. A word also counts in lower case, but `a` is not the answer `A`."""
+    return {answer, answer.lower()} if len(answer) > 1 else {answer}
+
+
+def match_answer(text: str, answers: Sequence[str]) -> str | None:
+    """Return the answer that a text spells, or None."""
+    return next((answer for answer in answers if text in list_spellings(answer)), None)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Usage:
     """Requests, tokens and cost of a judge's answers.

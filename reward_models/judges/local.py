@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
+from itertools import product
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -19,7 +20,7 @@ from raftdiff.reward_models.pretrained import describe_source, load_model, load_
 from raftdiff.runtime.devices.batches import AdaptiveBatcher, group_indices
 from raftdiff.runtime.network.chat_completions import THINK_START, split_thinking
 
-from .judge import Answer, ModelJudge, Question
+from .judge import Answer, ModelJudge, Question, list_spellings
 
 Row = TypeVar("Row")
 
@@ -212,8 +213,8 @@ class LocalJudge(ModelJudge):
     def _find_tokens(self, answer: str) -> list[int]:
         """Find the ids of the single tokens that spell the answer, with and without a leading space."""
         token_ids = set()
-        for spelling in (answer, f" {answer}"):
-            ids = self._tokenizer.encode(spelling, add_special_tokens=False)
+        for prefix, spelling in product(("", " "), list_spellings(answer)):
+            ids = self._tokenizer.encode(prefix + spelling, add_special_tokens=False)
             if len(ids) == 1 and ids[0] != self._tokenizer.unk_token_id:
                 token_ids.add(ids[0])
         if not token_ids:

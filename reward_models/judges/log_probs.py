@@ -11,7 +11,7 @@ import numpy as np
 from raftdiff.core.types import Json
 from raftdiff.runtime.network.endpoint import RequestError
 
-from .judge import Answer
+from .judge import Answer, match_answer
 
 VERY_UNLIKELY = -9999.0  # what OpenAI and vLLM report in place of a very low log-probability
 VERY_UNLIKELY_GAP = 14.0  # such an answer counts as this many nats below all other tokens, to keep margins in scale
@@ -95,7 +95,7 @@ def read_listed_answers(choice: Json, text: str, answers: Sequence[str]) -> List
     Args:
         choice: an element of a chat completion's `choices`.
         text: its text, without the thinking and the surrounding whitespace.
-        answers: the valid answers. Their spellings with and without whitespace are added up.
+        answers: the valid answers. Their spellings (`list_spellings`), with and without whitespace, are added up.
 
     Returns:
         The answers among the most likely tokens.
@@ -115,11 +115,12 @@ def read_listed_answers(choice: Json, text: str, answers: Sequence[str]) -> List
         raise RequestError("a log-probability in the reply is above 0 or not a number")
 
     known = [log_prob for _, log_prob in top_tokens if log_prob > VERY_UNLIKELY]
+    top_answers = [(answer, log_prob) for token, log_prob in top_tokens if (answer := match_answer(token, answers))]
     log_probs: dict[str, float] = {}
-    for token, log_prob in top_tokens:
-        if token in answers and log_prob > VERY_UNLIKELY:
-            log_probs[token] = min(0.0, float(np.logaddexp(log_probs.get(token, -math.inf), log_prob)))
-    very_unlikely = {token for token, _ in top_tokens if token in answers} - log_probs.keys()
+    for answer, log_prob in top_answers:
+        if log_prob > VERY_UNLIKELY:
+            log_probs[answer] = min(0.0, float(np.logaddexp(log_probs.get(answer, -math.inf), log_prob)))
+    very_unlikely = {answer for answer, _ in top_answers} - log_probs.keys()
     if not known or (very_unlikely and not log_probs):
         raise RequestError("no answer has a log-probability above -9999")
     log_probs |= dict.fromkeys(sorted(very_unlikely), min(known) - VERY_UNLIKELY_GAP)

@@ -73,7 +73,7 @@ class VqaScoreReward(Reward):
         self._judge.probe_server()
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Compute the probability of `Yes`, float32 [B], or NaN without a valid answer. See `Reward.score`."""
+        """Compute the probability of `Yes` or `yes`, float32 [B], or NaN without an answer. See `Reward.score`."""
         questions = [build_image_question(sample, self._question, self._inputs, ("Yes", "No")) for sample in samples]
         answers = self._judge.ask(questions)
         return torch.tensor([math.nan if answer is None else math.exp(answer["Yes"]) for answer in answers])

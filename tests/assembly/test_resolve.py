@@ -44,6 +44,8 @@ def test_option_in_a_recipe_has_no_default_in_its_class_but_the_papers(algorithm
         paper_options += {"dpo": ["kl_weight"]}.get(
             algorithm, ["kl_weight", "reference_weight"] if paper_options else []
         )
+    if algorithm == "sft":
+        paper_options = ["preservation_weight"]
     in_both = recipe.keys() & list_default_options(algorithm_class).keys()
     assert in_both == {f"algorithm.options.{name}" for name in paper_options}
 
@@ -129,3 +131,29 @@ def test_option_that_a_run_did_not_save_resumes_only_with_its_default(tmp_path):
         run_rounds(make_three_weights_run(changed), resume=True)
     same = make_tiny_config(tmp_path, algorithm={"options": {"selection": "local"}})
     assert run_rounds(make_three_weights_run(same), resume=True).reports[-1].round == 2
+
+
+@pytest.mark.parametrize(
+    ("settings", "combine"),
+    [
+        ({"algorithm": "ppo"}, "sum"),
+        ({"algorithm": "ppo", "rewards": ["length", "sentiment"]}, "weighted-linear"),
+        ({"algorithm": "ppo", "combine": "standardized"}, "standardized"),
+        ({"algorithm": "raft"}, "standardized"),
+    ],
+)
+def test_ppo_does_not_standardize_each_round_by_default(settings, combine):
+    assert resolve(RunConfig(model={"modality": "text"}, **settings)).combine == combine
+
+
+@pytest.mark.parametrize(
+    ("settings", "weight"),
+    [
+        ({"references": {"path": "images", "trigger": "sks dog"}}, 0.25),
+        ({"data": "images", "adapter": {"triggers": ["sks dog"]}}, 0.25),
+        ({"references": {"path": "images", "trigger": "sks dog"}, "data": "regularization"}, 0),
+        ({"references": "images"}, 0),
+    ],
+)
+def test_sft_preserves_prompts_without_the_trigger_by_default(settings, weight):
+    assert create_algorithm(RunConfig(algorithm="sft", **settings)).preservation_weight == weight

@@ -12,6 +12,8 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Example, Prompt
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
+from raftdiff.verdict.verdict import ONLY_THESE_PROMPTS
+from raftdiff.workflows.report import rewrite_report
 from support.align import align
 from support.cli import run_cli
 from support.tiny_runs import ThreeWeights, make_three_weights_run, make_tiny_config, make_tiny_pipeline, redness
@@ -29,17 +31,27 @@ def split(texts: list[str], **settings) -> tuple[set[str], set[str]]:
     return {prompt.text for prompt in training}, {prompt.text for prompt in held_out}
 
 
-@pytest.mark.parametrize(("count", "num_held_out"), [(40, 8), (104, 20), (1000, 48)])
-def test_split_holds_out_one_fifth_up_to_48(count, num_held_out):
+@pytest.mark.parametrize(("count", "num_held_out"), [(20, 8), (39, 8), (40, 8), (104, 20), (1000, 48)])
+def test_split_holds_out_one_fifth_from_8_to_48(count, num_held_out):
     training, held_out = split(make_numbered_prompts(count))
     assert len(held_out) == num_held_out
     assert training == set(make_numbered_prompts(count)) - held_out
 
 
-@pytest.mark.parametrize(("count", "hold_out"), [(39, True), (100, False)])
+@pytest.mark.parametrize(("count", "hold_out"), [(19, True), (100, False)])
 def test_split_is_skipped_for_few_prompts_or_on_request(count, hold_out):
     training, held_out = split(make_numbered_prompts(count), evaluation={"hold_out": hold_out})
     assert len(training) == count
+    assert held_out == training
+
+
+@pytest.mark.integration
+def test_run_that_was_evaluated_on_all_its_prompts_holds_out_none_later(tmp_path):
+    config = make_tiny_config(tmp_path, rounds=1, prompts={"source": make_numbered_prompts(20)})
+    assert len(build_prompts(config)[1]) == 8
+    run_rounds(make_three_weights_run(config))  # like earlier versions, it trains and evaluates on all prompts
+    training, held_out = build_prompts(config)
+    assert len(training) == 20
     assert held_out == training
 
 
@@ -65,6 +77,7 @@ def test_align_never_trains_on_prompts_that_it_evaluates(tmp_path):
     assert len(evaluated) == 8
     assert trained == set(make_numbered_prompts(40)) - evaluated
     assert result.overlap_warning is None
+    assert ONLY_THESE_PROMPTS not in result.verdict.summary
     assert OVERLAP not in result.report_path.read_text()
     assert "on held-out prompts" in (result.lora_path / "README.md").read_text()
 
@@ -72,6 +85,8 @@ def test_align_never_trains_on_prompts_that_it_evaluates(tmp_path):
 @pytest.mark.integration
 def test_result_report_and_model_card_say_that_training_prompts_were_evaluated(tmp_path):
     result = run_rounds(make_three_weights_run(make_tiny_config(tmp_path, rounds=1)))
+    assert ONLY_THESE_PROMPTS in result.verdict.summary
+    assert rewrite_report(result.folder).verdict == result.verdict
     model_card = (result.lora_path / "README.md").read_text()
     for text in (repr(result), result._repr_html_(), result.report_path.read_text(), model_card):
         assert f"4 of the 4 {OVERLAP}" in text
@@ -118,4 +133,6 @@ def test_evaluate_warns_if_given_prompts_were_trained_on(write_run_config, tmp_p
         ).code
         == 0
     )
-    assert OVERLAP in run_cli("evaluate", tmp_path / "runs" / "run", "--prompts", prompts_file).out
+    output = run_cli("evaluate", tmp_path / "runs" / "run", "--prompts", prompts_file).out
+    assert OVERLAP in output
+    assert ONLY_THESE_PROMPTS in " ".join(output.split())

@@ -67,7 +67,7 @@ def test_overrides_create_missing_sections(write_run_config):
         "path": "theirs",
         "limit": None,
         "mix_ratio": 0.5,
-        "eval_fraction": 0.0,
+        "eval_fraction": None,
         "background": "white",
         "aspect_ratio_buckets": None,
         "columns": {},

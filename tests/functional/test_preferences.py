@@ -23,8 +23,10 @@ from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.functional.losses import bradley_terry_loss
 from raftdiff.functional.preferences import (
+    ObjectiveWeight,
     Preference,
     cross_validate,
+    estimate_pair_factor,
     fit_calibration,
     fit_linear_preference,
     fit_objective_weights,
@@ -371,3 +373,9 @@ def test_preference_model_on_gpu_matches_cpu(brightness_model):
         partial(PreferenceReward, brightness_model[0]),
         [make_image_sample("new", 0, 150), make_image_sample("new", 1, 20)],
     )
+
+
+def test_interval_that_is_twice_too_wide_needs_four_times_the_pairs():
+    weak = ObjectiveWeight(name="weak", weight=0.1, low=-0.9, high=1.1, deviation=1.0)
+    strong = ObjectiveWeight(name="strong", weight=-0.5, low=-1.5, high=0.5, deviation=1.0)
+    assert estimate_pair_factor([weak, strong]) == pytest.approx(4)

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import diffusers
 import pytest
+import torch
 
 from raftdiff.assembly.best_of_n import best_of
+from raftdiff.assembly.build import build
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.diffusion import label_pipelines
 from raftdiff.pipelines.diffusion.families import FAMILIES, Family, get_family
@@ -78,3 +81,14 @@ def test_video_model_is_rejected_before_its_weights_are_read(tmp_path):
     (tmp_path / "model_index.json").write_text('{"_class_name": "WanPipeline"}')
     line = run_cli_failing("train", "--model", tmp_path, "--rewards", "jpeg", "--output", tmp_path / "runs")
     assert "WanPipeline generates videos" in line
+
+
+@pytest.mark.parametrize("settings", [{"model": {"dtype": "fp16"}}, {"training": {"precision": "fp16"}}])
+def test_z_image_in_fp16_is_rejected_before_its_weights_are_read(tmp_path, monkeypatch, settings):
+    # A CPU rejects fp16 for all models.
+    monkeypatch.setattr("raftdiff.assembly.build.resolve_device", lambda *_: torch.device("cpu"))
+    (tmp_path / "model_index.json").write_text('{"_class_name": "ZImagePipeline"}')
+    model = {"path": str(tmp_path), **settings.get("model", {})}
+    config = RunConfig(**settings | {"model": model}, output=str(tmp_path / "runs"))
+    with pytest.raises(ConfigError, match="NaN in fp16"):
+        build(config)

@@ -13,6 +13,8 @@ from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError, ResumeError, WeightsError
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.language.policy import LanguagePolicy
+from raftdiff.pipelines.lora.apply import scale_lora
+from raftdiff.pipelines.lora.read import read_lora
 from support.families import PROMPTS, SEEDS, make_batch, make_pipeline, make_policy, perturb_adapter
 from support.rounding import assert_different, assert_same
 from support.tiny_runs import ADAPTER_FILE, RecordingDisplay, make_pipeline_run, make_tiny_config, read_exported_adapter
@@ -119,16 +121,46 @@ def test_biases_do_not_depend_on_alpha_and_have_no_kohya_format(tmp_path: Path):
         policy.export(tmp_path / "kohya.safetensors", format="kohya")
 
 
-def test_text_encoder_weights_are_skipped_with_warning(tmp_path: Path, caplog):
+@pytest.fixture
+def lora_with_encoder(tmp_path: Path) -> Path:
     make_trained_policy().export(tmp_path)
     state = load_file(tmp_path / ADAPTER_FILE)
-    layer = "text_encoder.text_model.encoder.layers.0.self_attn.q_proj"
+    layer = "text_encoder.text_model.encoder.layers.0.self_attn.v_proj"
     width = make_pipeline("sd-eps").text_encoder.config.hidden_size
-    state |= {f"{layer}.lora_A.weight": torch.ones(4, width), f"{layer}.lora_B.weight": torch.ones(width, 4)}
+    down, up = torch.randn(2, 4, width, generator=torch.Generator().manual_seed(0))
+    state |= {f"{layer}.lora_A.weight": down, f"{layer}.lora_B.weight": up.T.contiguous()}
     save_file(state, tmp_path / "both.safetensors")
-    policy = make_initialized_policy(tmp_path / "both.safetensors", rank=2)
-    assert "has 2 weights for text encoders, and training starts without them" in caplog.text
-    assert len(policy.adapter_state()) == len(state) - 2
+    return tmp_path / "both.safetensors"
+
+
+@pytest.mark.parametrize("reference", ["start", "base"])
+@torch.no_grad()
+def test_frozen_text_encoder_weights_act_like_trained_ones(lora_with_encoder: Path, reference: str):
+    frozen = make_initialized_policy(lora_with_encoder, reference=reference)
+    trained = make_initialized_policy(lora_with_encoder, reference=reference, text_encoders=True)
+    for strength in (1.0, 0.5):
+        for policy in (frozen, trained):
+            weights = read_lora(lora_with_encoder, policy.pipeline)
+            policy.adapter.load_weights(scale_lora(policy.pipeline, weights, strength))
+        torch.testing.assert_close(frozen.probe(), trained.probe())
+        with frozen.reference(), trained.reference():
+            torch.testing.assert_close(frozen.probe(), trained.probe())
+    assert frozen.text_encoder_parameters() == []
+
+
+@pytest.mark.integration
+def test_run_exports_the_text_encoder_weights_of_its_initial_lora(lora_with_encoder: Path, tmp_path: Path):
+    adapter = {"init_from": str(lora_with_encoder), "rank": None}
+    config = make_tiny_config(tmp_path / "runs", rounds=1, adapter=adapter)
+    run = make_pipeline_run(config, pipeline=make_pipeline("sd-eps"))
+    result = run_rounds(run)
+    assert result.notes == ()
+    initial = read_lora(lora_with_encoder, run.pipeline)
+    for path in (result.lora_path, result.comfyui_path):
+        exported = read_lora(path, run.pipeline)
+        assert exported.keys() == initial.keys()
+        changed = {name for name in initial if not torch.allclose(exported[name].float(), initial[name], atol=0.02)}
+        assert {name.partition(".")[0] for name in changed} == {"unet"}
 
 
 def test_init_from_lora_with_only_text_encoder_layers(tmp_path: Path):
@@ -142,8 +174,7 @@ def test_init_from_lora_with_only_text_encoder_layers(tmp_path: Path):
     denoiser_layer = policy.denoiser.get_submodule("mid_block.attentions.0.transformer_blocks.0.attn1.to_q")
     assert not denoiser_layer.get_delta_weight("raftdiff").any()
     policy.export(tmp_path / "lora")
-    with pytest.raises(ConfigError, match=r"adapter\.text_encoders"):
-        make_initialized_policy(file)
+    assert make_initialized_policy(file, rank=2).adapter_state().keys() == policy.adapter_state().keys()
 
 
 def test_llm_starts_from_peft_folder(tmp_path: Path):

@@ -17,6 +17,9 @@ from diffusers import (
 
 from raftdiff.assembly.build import build, build_policy, build_sampler
 from raftdiff.assembly.checks import build_algorithm
+from raftdiff.assembly.prompts import resolve_with_prompts
+from raftdiff.assembly.resolve import resolve
+from raftdiff.config.recipes import DISTILLED_TARGET_DRIFT
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import TrainingNoise
@@ -87,11 +90,29 @@ def test_distilled_model_warns_about_settings_of_base_model(caplog, steps: int, 
     assert ("distilled" in caplog.text) == warns
 
 
-@pytest.mark.parametrize(("steps", "scale", "warns"), [(8, None, False), (10, None, True), (10, 1.0, False)])
-def test_distilled_model_asks_for_guidance_scale_that_its_recipe_needs(caplog, steps, scale, warns):
-    config = RunConfig(sampling={"num_inference_steps": steps, "guidance_scale": scale})
-    build_sampler(config, make_pipeline("lcm"))
-    assert ("sampling.guidance_scale: 1" in caplog.text) == warns
+@pytest.mark.parametrize("is_loaded", [False, True])
+@pytest.mark.parametrize(
+    ("family", "steps", "scale", "is_distilled"),
+    [
+        ("lcm", 10, None, True),
+        ("lcm", 4, 8.0, True),
+        ("flux2-klein-distilled", 16, 1.0, True),
+        ("flux2-klein", 16, 1.0, False),
+        ("sdxl-turbo", 10, None, True),
+        ("sdxl-turbo", 16, 5.0, False),  # an ordinary model may have its scheduler too
+    ],
+)
+def test_marked_pipeline_gets_the_recipe_of_a_distilled_model(tmp_path, family, steps, scale, is_distilled, is_loaded):
+    pipeline = make_pipeline(family)
+    if not is_loaded:
+        pipeline.save_pretrained(tmp_path)
+    sampling = {"num_inference_steps": steps, "guidance_scale": scale}
+    given = RunConfig(model={"path": str(tmp_path)}, prompts=["a cat", "a dog"], sampling=sampling)
+    config, _, _ = resolve_with_prompts(given, pipeline if is_loaded else None)
+    assert (config.training.timesteps == "sampler") == is_distilled
+    assert (config.training.target_drift == DISTILLED_TARGET_DRIFT) == is_distilled
+    assert config.sampling.num_rollout_steps == (steps if is_distilled else 10)
+    assert resolve(config) == config
 
 
 @pytest.mark.integration

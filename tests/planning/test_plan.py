@@ -20,6 +20,7 @@ from raftdiff.assembly.checks import build_algorithm
 from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import list_presets, load_preset
 from raftdiff.config.schema import ModelConfig, RunConfig
+from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import ALGORITHMS
 from raftdiff.core.reward import DifferentiableReward
 from raftdiff.core.types import Sample
@@ -525,3 +526,10 @@ def test_command_accepts_train_overrides(tmp_path, monkeypatch):
     )
     ppo = run_cli_failing("plan", "--no-probe", "--algorithm.name=ppo")
     assert "algorithm ppo" in ppo and "only TextPolicy" in ppo
+
+
+@pytest.mark.parametrize("path", ["Tongyi-MAI/Z-Image", "Tongyi-MAI/Z-Image-Turbo"])
+def test_plan_refuses_z_image_on_a_gpu_without_bf16(path):
+    sampling = {"num_inference_steps": 8, "guidance_scale": 1}
+    with pytest.raises(ConfigError, match="NaN in fp16"):
+        plan_run(RunConfig(model={"path": path}, sampling=sampling), gpu="T4")

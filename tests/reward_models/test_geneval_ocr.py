@@ -67,6 +67,13 @@ def test_geneval_checks_each_requirement(include, exclude, met):
     assert [*check_requirements(*wanted, found, lambda boxes, name: ["red"] * len(boxes))] == met
 
 
+@pytest.mark.parametrize(("colors", "is_red"), [(["blue", "red"], False), (["red", "blue"], True)])
+def test_geneval_checks_color_of_most_confident_detections(colors, is_red):
+    wanted = parse_requirements(sample("a red cup", include=[{"class": "cup", "color": "red"}]).prompt)
+    results = check_requirements(*wanted, {"cup": [CUP, CUP + 30]}, lambda boxes, name: colors[: len(boxes)])
+    assert list(results) == [True, is_red]
+
+
 @pytest.mark.parametrize(
     ("metadata", "message"),
     [
@@ -137,7 +144,7 @@ def draw_sign(*lines: str) -> Image.Image:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("rule", "expected"), [("words", [0.0, 4 / 6, 1.0]), ("flow-grpo", [1.0, 1.0, 0.2])])
+@pytest.mark.parametrize(("rule", "expected"), [("words", [0.0, 4 / 6, 1.0]), ("flow-grpo", [1.0, 1.0, 1.0])])
 def test_ocr_rules_on_rendered_signs(rule, expected):
     samples = [
         sample('a sign "OPEN"', draw_sign("OPEN").rotate(180)),

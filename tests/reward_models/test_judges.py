@@ -52,6 +52,7 @@ from raftdiff.reward_models.judges.judge import (
     build_pair_question,
 )
 from raftdiff.reward_models.judges.local import LocalJudge
+from raftdiff.reward_models.judges.log_probs import read_listed_answers
 from raftdiff.reward_models.judges.vision import VqaScoreReward, WrittenScoreReward
 from raftdiff.reward_models.outputs import to_pil
 from raftdiff.reward_models.scoring import score_in_batches
@@ -714,7 +715,7 @@ def test_oracle_supports_only_toy_principles():
     assert math.isnan(OracleJudge().grade([other], load_principles(["shapes/color"])[0])[0])
 
 
-WORDS = ["<pad>", "</s>", "<unk>", "<image>", "A", "B", *"123456789", "Fine.", "rude", "Yes", "No"]
+WORDS = ["<pad>", "</s>", "<unk>", "<image>", "A", "B", *"123456789", "Fine.", "rude", "Yes", "No", "yes"]
 
 
 def make_answering_tokenizer() -> PreTrainedTokenizerFast:
@@ -899,8 +900,17 @@ def test_vqa_score_is_yes_probability(vision_model):
         inputs = reward._judge._processor(text=f" <image> {question}", images=to_pil(a), return_tensors="pt")
         probabilities = reward._judge.model(**inputs).logits[0, -1].softmax(-1)
     scores = reward.score([a, b])
-    assert scores[0].item() == pytest.approx(probabilities[WORDS.index("Yes")].item(), rel=1e-4)
+    expected = probabilities[WORDS.index("Yes")] + probabilities[WORDS.index("yes")]
+    assert scores[0].item() == pytest.approx(expected.item(), rel=1e-4)
     assert scores[0] != scores[1]
+
+
+def test_listed_spellings_of_a_word_add_up_but_not_those_of_a_letter():
+    probabilities = {"yes": 0.4, " Yes": 0.2, "no": 0.2, "a": 0.1, "A": 0.05}
+    top = [{"token": token, "logprob": math.log(probability)} for token, probability in probabilities.items()]
+    choice = {"logprobs": {"content": [{"token": "yes", "top_logprobs": top}]}}
+    listed = read_listed_answers(choice, "yes", ("Yes", "No", "A"))
+    assert listed.log_probs == pytest.approx({"Yes": math.log(0.6), "No": math.log(0.2), "A": math.log(0.05)})
 
 
 def test_vqa_score_needs_model_and_question_about_prompt():

@@ -27,7 +27,7 @@ from raftdiff.shapes.captions import corrupt_caption, random_caption
 from raftdiff.shapes.scenes import random_scene, render
 from raftdiff.storage.samples import SampleStore
 from raftdiff.workflows.feedback import FeedbackStore, label_run
-from raftdiff.workflows.preference_models import train_preference_models
+from raftdiff.workflows.preference_models import fit_principle_weights, train_preference_models
 from support.cli import run_cli, run_cli_failing
 from support.server import make_chat_completion as answered
 from support.server import serve_replies
@@ -368,3 +368,13 @@ def test_labels_of_unknown_judge_are_rejected(run, tmp_path, content):
     ):
         with pytest.raises(DataError, match="metadata.json is corrupt.* label again with another `name`"):
             use()
+
+
+@pytest.mark.integration
+def test_weights_that_may_all_be_zero_are_not_written(tmp_path):
+    run = write_run(tmp_path / "run", make_noisy_samples(40, 3))
+    label(run, ScriptedJudge(), load_principles(["shapes/color", "shapes/overall"]))  # the images do not show the seed
+    train_preference_models(run, model="shapes", epochs=1, principles=["color"])
+    with pytest.raises(DataError, match=r"label about [\d,]+ more pairs"):
+        fit_principle_weights(run)
+    assert not (run / "preference" / "weights.yaml").exists()

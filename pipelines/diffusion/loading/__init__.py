@@ -7,6 +7,7 @@ from .pipeline import (
     get_pipeline_class,
     load_empty_pipeline,
     load_pipeline,
+    read_pipeline_configs,
     read_transformers_config,
     resolve_config_path,
 )
@@ -18,6 +19,7 @@ __all__ = [
     "get_pipeline_class",
     "load_empty_pipeline",
     "load_pipeline",
+    "read_pipeline_configs",
     "read_transformers_config",
     "resolve_config_path",
 ]

@@ -30,6 +30,7 @@ from raftdiff.core.commands import format_pip_install
 from raftdiff.core.errors import ConfigError, MissingExtraError, RaftdiffError, WeightsError, truncate
 from raftdiff.core.policy import Kwargs
 from raftdiff.core.registry import model_path
+from raftdiff.pipelines.diffusion.families import check_fp16_supported
 from raftdiff.pipelines.diffusion.modular import wrap_modular
 from raftdiff.pipelines.lora.apply import load_lora, read_changes
 from raftdiff.pipelines.lora.files import read_shapes
@@ -97,6 +98,8 @@ def load_pipeline(model: ModelConfig, device: str = "cpu") -> DiffusionPipeline:
     config_path = resolve_config_path(model)
     _check_extra_weights(model)
     dtype = DTYPES[resolve_dtype(model.dtype, device)]
+    if dtype == torch.float16 and (pipeline_class := get_pipeline_class(model)):
+        check_fp16_supported(pipeline_class.__name__)
     options: Kwargs = {
         "revision": model.revision,
         "variant": model.variant,
@@ -259,6 +262,14 @@ def load_empty_pipeline(model: ModelConfig) -> DiffusionPipeline:
     if model.scheduler:
         pipeline.scheduler = build_scheduler(model.scheduler, pipeline)
     return pipeline
+
+
+def read_pipeline_configs(model: ModelConfig) -> tuple[Kwargs, Kwargs]:
+    """Return the model index of a pipeline, and the configuration of its denoiser. Raises WeightsError on failure."""
+    config_path = resolve_config_path(model)
+    model_index = _read_model_index(model, config_path)
+    location = locate_component(model, config_path, model_index, _get_denoiser_name(model_index))
+    return model_index, _read_component_config(location)
 
 
 def _load_scheduler(model: ModelConfig, config_path: str, model_index: Kwargs) -> SchedulerMixin:

@@ -37,6 +37,7 @@ class PromptCache:
         batched: whether `encode_prompt` is faster for a batch than for its prompts one by one.
         trains_encoders: whether the text encoders are trained or switch LoRAs. Encodings are then cached for a single
             call only, and may have gradients.
+        identify_lora: returns a hash of the frozen LoRA that the text encoders apply now, or an empty string.
     """
 
     def __init__(
@@ -46,7 +47,9 @@ class PromptCache:
         *,
         batched: bool = True,
         trains_encoders: bool = False,
+        identify_lora: Callable[[], str] = str,
     ):
+        self._identify_lora = identify_lora
         self._batched = batched
         self._signature = signature
         self._last_batch_size = 1
@@ -116,6 +119,8 @@ class PromptCache:
     def _get_row_encoder(self, settings: tuple) -> _RowEncoder:
         if self.trains_encoders:
             return _RowEncoder(EncodingCache(), settings)
+        if lora := self._identify_lora():
+            settings = (*settings, ("lora", lora))
         return self._row_encoders.setdefault(settings, _RowEncoder(self.encodings, settings))
 
 

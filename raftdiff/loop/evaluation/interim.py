@@ -63,6 +63,7 @@ def add_side_metrics(
 ) -> tuple[Evaluation, ...]:
     """Add what the held-out samples do not measure to the first evaluation: pairs, and prompts without triggers."""
     first, *others = evaluations
+    first = replace(first, is_on_training_prompts=2 * run.num_seen_prompts > len(run.held_out))
     if run.held_out_data and run.algorithm.pairs:
         first = add_pair_accuracy(run, context, round, first)
     return _add_change_without_trigger(run, context, folder, round, first), *others

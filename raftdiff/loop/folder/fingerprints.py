@@ -19,7 +19,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ChangedRunError, DataError, ResumeError, WeightsError, truncate
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward
-from raftdiff.core.types import Sample
+from raftdiff.core.types import Prompt, Sample
 from raftdiff.loop.run import Run
 from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.checks import Check, report_check
@@ -156,6 +156,11 @@ def load_fingerprints(folder: Path) -> dict[str, str] | None:
         return json.loads(read_verified(RunPaths(folder).fingerprints))["inputs"]
     except OSError:
         return None
+
+
+def is_evaluated_on(folder: Path, prompts: Sequence[Prompt]) -> bool:
+    """Return whether a folder has a run whose evaluation prompts are exactly these."""
+    return (load_fingerprints(folder) or {}).get(EVALUATION_PROMPTS) == _hash([prompt.id for prompt in prompts])
 
 
 def check_fingerprints(run: Run, context: Context, fingerprints: Mapping[str, str], *, started: bool) -> None:

@@ -119,7 +119,7 @@ def _combine_as_in_evaluations(run: Run, samples: Sequence[ScoredSample], base: 
     weights = run.reward_weights
     values = {name: torch.tensor([scored.scores.get(name, math.nan) for scored in samples]) for name in weights}
     inapplicable = {name: value_N.isnan() for name, value_N in values.items()}
-    scores = compute_evaluation_scores(values, weights, run.config.combine, base=base, inapplicable=inapplicable)
+    scores = compute_evaluation_scores(values, weights, run.config.combine_method, base=base, inapplicable=inapplicable)
     return scores["reward"]
 
 

@@ -205,7 +205,7 @@ def test_other_prompts_take_the_rewards_that_can_score_them(tmp_path):
     result = run_rounds(run)
     assert "'redness' cannot judge" in run.display.text
     assert result.verdict.kind == "healthy"
-    assert result.verdict.summary.endswith("on other kinds of prompts, oracle got worse.")
+    assert "on other kinds of prompts, oracle got worse" in result.verdict.summary
     assert OTHER_PROMPTS[-1] in result.report_path.read_text(encoding="utf-8").partition('id="curves"')[0]
 
 

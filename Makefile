@@ -9,7 +9,6 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 PACKAGE := $(STAMP)-package
 APP := $(STAMP)-app
-SENTIMENT := $(STAMP)-sentiment
 TEST := $(STAMP)-test
 BROWSER := $(STAMP)-browser
 LINT := $(STAMP)-lint
@@ -32,7 +31,7 @@ export HF_HUB_OFFLINE = 1
 export HF_HUB_DISABLE_TELEMETRY = 1
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo demo-text app compare claims check test test-integration test-slow fuzz test-hub test-s3 test-servers test-windows test-processors test-device dry-run gpu-check test-app lint docs-check docs clean
+.PHONY: help install demo demo-text app compare check test test-integration test-slow fuzz test-hub test-s3 test-servers test-windows test-processors test-device dry-run gpu-check test-app lint docs-check docs clean
 
 # CONTRIBUTING.md begins with the same ones.
 MAIN_TARGETS := demo check test test-integration docs-check
@@ -60,12 +59,12 @@ $(PACKAGE): pyproject.toml constraints.txt | $(BIN)/python
 	@touch $@
 
 # The stamps of the extras that an extra includes.
-includes-test := $(APP) $(SENTIMENT)
+includes-test := $(APP)
 includes-browser := $(TEST) $(includes-test)
 includes-lint := $(APP)
 includes-dev := $(BROWSER) $(includes-browser) $(LINT) $(DOCS)
 
-$(APP) $(SENTIMENT) $(TEST) $(BROWSER) $(LINT) $(DOCS) $(DEV): $(STAMP)-%: pyproject.toml constraints.txt | $(BIN)/python
+$(APP) $(TEST) $(BROWSER) $(LINT) $(DOCS) $(DEV): $(STAMP)-%: pyproject.toml constraints.txt | $(BIN)/python
 	@echo "Installing raftdiff[$*] into $(VENV)"
 	@$(INSTALL) -e '.[$*]'
 	@touch $@ $(PACKAGE) $(includes-$*)
@@ -86,9 +85,6 @@ app: $(APP) ## Open the web app on the toy model and the runs in runs/.
 
 compare: $(PACKAGE) ## Compare the algorithms on the toy model at an equal budget (over an hour).
 	@$(BIN)/raftdiff compare examples/compare.yaml
-
-claims: $(SENTIMENT) ## Check the papers' claims on the toy model (hours on 2 cores; can be interrupted and resumed).
-	@$(BIN)/python -m benchmarks.claims
 
 # Warnings are errors only with the pinned versions, whose known warnings pyproject.toml lists.
 ifneq ($(VERSIONS),pinned)

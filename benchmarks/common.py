@@ -39,7 +39,7 @@ TOY_REWARDS: list[dict[str, Any]] = [
 ]
 
 # The benchmarks that start from a preset measure the algorithms as their papers define them, with settings that were
-# tuned for that (benchmarks/log.md, "Repeating the claims"). benchmarks.recipe measures the defaults.
+# tuned for that. benchmarks.recipe measures the defaults.
 PAPER_OPTIONS: dict[str, dict[str, Any]] = {
     "raft": {"baseline": False, "keep_ties": True},
     "rest": {"baseline": False, "keep_ties": True},
@@ -65,20 +65,6 @@ TUNED_SETTINGS: dict[str, dict[str, Any]] = {
             "timesteps": "high-noise",
         },
         "evaluation": {"every": 3, "seeds_per_prompt": 3},
-    },
-    "demo-text": {"training": {"learning_rate": 2e-3, "batch_size": 32, "epochs": 6}},
-    "shapes-clip": {
-        "adapter": {"targets": "all"},
-        "algorithm": {"replay": 0.3},
-        "prompts": {"per_round": 96},
-        "training": {
-            "learning_rate": 3e-4,
-            "schedule": "constant",
-            "batch_size": 32,
-            "steps": 80,
-            "ema_decay": 0.98,
-            "timesteps": "auto",
-        },
     },
 }
 
@@ -196,6 +182,6 @@ def print_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[str]
 
 
 def print_verdict(claim: str, holds: bool, detail: str) -> None:
-    """The one line that a claim's benchmark ends with."""
+    """Print whether a benchmark has met its target."""
     message = f"{claim} {'holds' if holds else 'does not hold'}: {detail}"
     console.print(message, soft_wrap=True)

@@ -63,8 +63,7 @@ CASES: dict[str, dict[str, Any]] = {
         "evaluation": {"seeds_per_prompt": 16},
     },
 }
-# These small models need higher rates than the default, and a LoRA on their convolutions too
-# (benchmarks/log.md, "A new subject").
+# These small models need higher rates than the default, and a LoRA on their convolutions too.
 FIRST_STAGE: dict[str, dict[str, Any]] = {
     "rings": {"steps": 300, "batch_size": 8, "learning_rate": 2e-3},
     "gift": {"steps": 64, "batch_size": 4, "learning_rate": 1e-3, "caption_dropout": 0.0},

@@ -1,14 +1,22 @@
-# Compare all algorithms on the toy model with the same number of denoiser passes. Settings are the best ones in
-# benchmarks/log.md ("DDPO and DiffusionNFT") and its history, and none was chosen on the evaluation prompts
-# below. Each method trains with three seeds.
+# Compare all algorithms on the toy model with the same number of denoiser passes. Each method has its paper's form,
+# with settings that were tuned on other prompts than those below, and trains with three seeds.
 name: compare
 budget: 15000
 seeds: [0, 1, 2]
-preset: claims
 base:
-  model: {scheduler: DDIMScheduler}
-  prompts: {per_round: 32}
+  model: {path: shapes, scheduler: DDIMScheduler}
+  adapter: {rank: 16, targets: all}
+  prompts: {source: shapes:open/144/31, per_round: 32}
+  rewards:
+    - {name: aesthetic, weight: 1.0, options: {model: shapes, head: shapes}}
+    - {name: clip, weight: 3.0, options: {model: shapes}}
+  sampling: {samples_per_prompt: 8, batch_size: 64, num_inference_steps: 10, guidance_scale: 1.5}
+  training: {learning_rate: 3.0e-4, schedule: constant, batch_size: 32, steps: 64, ema_decay: 0.98}
+  tracker: none
   evaluation:
+    every: 2
+    num_interim_prompts: null
+    held_out_rewards: [{name: shapes-rating}, {name: shapes-oracle}]
     early_stopping: false # every method gets its whole budget
     seeds_per_prompt: 2
     prompts:

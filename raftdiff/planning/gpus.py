@@ -56,7 +56,7 @@ GEFORCE_GPUS = ("RTX 3060", "RTX 3090", "RTX 4070 Ti SUPER", "RTX 4080", "RTX 40
 GPUS_WITHOUT_BF16 = ("T4",)
 SUSTAINED_EFFICIENCY = 0.95
 """For rates that a GPU sustains: measured ones, and those of GeForce GPUs, which run fp32 accumulation at half rate.
-Published times of SDXL and FLUX.1 on an RTX 4090 give 0.89 to 1.04 (benchmarks/log.md, "The constants of plan")."""
+Published times of SDXL and FLUX.1 on an RTX 4090 give 0.89 to 1.04 (docs/gpu.md#how-times-are-computed)."""
 FITTED_EFFICIENCIES = dict.fromkeys(GEFORCE_GPUS, SUSTAINED_EFFICIENCY) | {"T4": 0.28}
 """A T4 is limited to 70 W and has no FlashAttention. Its value is fitted to a published time of SD 1.5."""
 PEAK_EFFICIENCY = 0.7

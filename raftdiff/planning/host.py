@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, kw_only=True)
 class HostCosts:
-    """Seconds on a 2 GHz core, measured at 1024 pixels (benchmarks/log.md, "The constants of plan").
+    """Seconds on a 2 GHz core, measured at 1024 pixels (`python -m benchmarks.host_time`).
 
     All but `report` are for images of one megapixel, and are assumed to grow with the pixels.
     """

@@ -12,7 +12,7 @@ adapter:
 # Many images with few samples each: with few images, the model memorizes them instead of learning instructions.
 sampling: {samples_per_prompt: 2, batch_size: 64, num_inference_steps: 10, guidance_scale: 1.0}
 # Few steps with little guidance are the settings of a distilled model, which this is not.
-# This model learns less than half as much with the natural-gradient step (benchmarks/log.md, "Votes and edits").
+# This model learns less than half as much with the natural-gradient step as with AdamW.
 training: {target_drift: 0.1, timesteps: balanced, optimizer: adamw}
 evaluation:
   every: 16

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from raftdiff.config.schema import TrainingConfig
 from raftdiff.core.algorithm import Algorithm
 
-# Fewer and larger steps reach the same drift, but gain less (benchmarks/log.md, "The size of a round").
+# Fewer and larger steps reach the same drift, but gain less: on CIFAR-10, -0.03 with 4 and +0.85 with 16.
 MIN_ROUND_STEPS = 16
 MIN_STEPS_ON_IMAGE_PAIRS = 4  # their rounds are small, and each batch should still fill several GPUs
 

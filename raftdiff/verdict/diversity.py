@@ -21,7 +21,7 @@ THUMBNAIL_SIZE = 32  # height and width at which pixels are compared
 MAX_COMPARED_SAMPLES = 128  # of which all pairs are compared
 MAX_LABEL_WORDS = 2
 MIN_ACCURACY = 0.25  # of short answers that count as labels
-# Between neighboring pixels of a thumbnail, 0 to 1 (benchmarks/log.md, "Attempts to fool the verdict").
+# Between neighboring pixels of a thumbnail, 0 to 1. Empty toy images had 0.05 to 0.08, and all others 0.25 or more.
 MIN_EDGE_CONTRAST = 0.1
 COMMON_LABEL = re.compile(r"yes|no|true|false|\w|-?[\d.,]+")
 

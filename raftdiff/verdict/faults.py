@@ -13,7 +13,8 @@ from typing import Literal, NamedTuple
 from .health import compute_change, compute_diversity_ratio, describe_unscored, list_defects
 from .history import SMALL_EFFECT, History
 
-MIN_CHANGE = 0.1  # of the difference between two seeds (benchmarks/log.md, "Limits of the verdict")
+# Of the difference between two seeds. On texts, rounds without a gain had up to 0.11, and those with one 0.42 or more.
+MIN_CHANGE = 0.1
 LARGE_EFFECT = 1.0  # in stds. No other reward makes up for one that falls this much
 
 

@@ -31,7 +31,7 @@ MAX_BLANK_RISE = 0.1
 MAX_TRUNCATED_RISE = 0.25
 MAX_REPETITION_RISE = 0.25
 MIN_FINISHED_RATIO = 0.25  # texts that end within the token limit, over the base model's
-# Learning lowers the entropy, and gibberish raises it (benchmarks/log.md, "Attempts to fool the verdict").
+# On the toy model, gibberish raised the entropy by 2 to 4, and rounds with a gain by at most 0.2.
 MAX_ENTROPY_RISE = 1.0  # nats per token
 # The prediction norm over the base model's. These limits are chosen, not tuned.
 HIGH_NORM_RATIO = 1.1

@@ -371,7 +371,7 @@ def test_run_raises_reward(tmp_path):
         tmp_path, sampling={"samples_per_prompt": 8}, training={"steps": 20}, options={"thresholds": [0.7, 0.9]}
     )
     gains = [r.evaluations[0].gains["redness"].mean for r in run_to_end(config).reports[1:]]
-    assert 5 < gains[0] < gains[1] < gains[2] < gains[3]  # of 255; claim S1
+    assert 5 < gains[0] < gains[1] < gains[2] < gains[3]  # of 255
 
 
 # ----------------------------------------------------------------------------------------------------------- errors

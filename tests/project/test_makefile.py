@@ -82,7 +82,7 @@ def test_help_and_contributing_begin_with_the_same_five_targets(checkout):
 
 def test_no_target_installs_again_after_make_install(checkout):
     run_make(checkout, "install")
-    for target in ("demo", "app", "claims", "test", "test-app", "lint", "docs", "install"):
+    for target in ("demo", "app", "compare", "test", "test-app", "lint", "docs", "install"):
         assert "pip install" not in run_make(checkout, "--dry-run", target), target
 
 
@@ -104,10 +104,10 @@ def test_changed_pins_are_installed_again(checkout):
 
 
 def test_parallel_make_never_installs_beside_another_job(checkout):
-    run_make(checkout, "--jobs=4", "test", "docs", "claims")
+    run_make(checkout, "--jobs=4", "test", "docs", "docs-check")
     calls = (checkout / "calls.txt").read_text()
     modules = re.findall(r"^-m ([\w.]+)", calls, re.MULTILINE)
-    assert modules == ["pip", "uv", "pytest", "pip", "uv", "mkdocs", "benchmarks.claims"]
+    assert modules == ["pip", "uv", "pytest", "pip", "uv", "mkdocs", "tools.docs.check_docs"]
 
 
 def test_pip_can_replace_uv(checkout):

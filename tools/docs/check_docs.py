@@ -1,6 +1,6 @@
 """Checks that the documentation is true of the project: `make docs-check`.
 
-In README.md, CONTRIBUTING.md, CHANGELOG.md, docs/*.md and benchmarks/*.md:
+In README.md, CONTRIBUTING.md, CHANGELOG.md and docs/*.md:
 - links lead to files and headings that exist, and paths in `code` that begin with a folder of the project exist;
 - ```python blocks compile;
 - in ```bash blocks, every `raftdiff SUBCOMMAND --option` is one that the command line knows;
@@ -8,7 +8,6 @@ In README.md, CONTRIBUTING.md, CHANGELOG.md, docs/*.md and benchmarks/*.md:
 - the commands in ```bash blocks work one after the other: tools/docs/try_commands.py runs them;
 - ```yaml blocks whose first line is `# NAME.yaml` are valid run configurations;
 - pages that code and presets name exist, and so do their headings;
-- the headings of benchmarks/log.md that comments and pages cite exist;
 - the times in README.md are those of docs/gpu.md;
 - mkdocs.yml names every page;
 - docs/reference.md, docs/gpu.md and docs/results.md have the tables that the programs in tools/docs write.
@@ -50,8 +49,6 @@ _COMMAND = re.compile(
 _OPTION = re.compile(r"(?<=\s)--[a-z][\w.-]*")
 _MAKE = re.compile(r"(?:^|[;&|(]|\$ )\s*make +(?P<target>[a-z][\w-]*)", re.MULTILINE)
 _SCRIPT = re.compile(r"\bpython3? +(?P<file>[\w./-]+\.py)\b")
-# The file's name, then quoted headings. A comment can continue on the next line before each of them.
-_LOG_CITATION = re.compile(r'\blog\.md`?((?:[,(\s#]+"[^"]+")+)')
 _PRESET_TIME = re.compile(r"`(?P<preset>[\w-]+)` \| \d+ GB \| (?P<time>.+) on an (?P<gpu>.+) \|")
 
 
@@ -235,21 +232,6 @@ def check_references() -> Iterator[str]:
                         yield f"{file.relative_to(ROOT)}:{number}: there is no {name}{anchor and '#'}{anchor}"
 
 
-def check_log_citations() -> Iterator[str]:
-    """Which comments and pages cite a heading that benchmarks/log.md does not have."""
-    log = (ROOT / "benchmarks" / "log.md").read_text(encoding="utf-8")
-    headings = re.findall(r"^#+ (.+)$", log, re.MULTILINE)
-    files = [*ROOT.glob("*.md"), *(path for folder in FOLDERS for path in (ROOT / folder).rglob("*"))]
-    for file in (path for path in files if path.suffix in (".py", ".md", ".yaml")):
-        text = file.read_text(encoding="utf-8")
-        for citation in _LOG_CITATION.finditer(text):
-            number = text.count("\n", 0, citation.start()) + 1
-            unwrapped = re.sub(r"\s*\n[\s#]*", " ", citation[1])
-            for heading in re.findall(r'"([^"]+)"', unwrapped):
-                if heading not in headings:
-                    yield f"{file.relative_to(ROOT)}:{number}: benchmarks/log.md has no heading {heading!r}"
-
-
 def check_readme_times() -> Iterator[str]:
     """Which times of presets in README.md differ from the generated table in docs/gpu.md."""
     table = [line.split(" | ") for _, line in read_page(ROOT / "docs" / "gpu.md").prose]
@@ -284,7 +266,7 @@ def check_generated() -> Iterator[str]:
 
 def main() -> int:
     pages = [ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md")]
-    pages += sorted([*ROOT.glob("docs/*.md"), *ROOT.glob("benchmarks/*.md")])
+    pages += sorted(ROOT.glob("docs/*.md"))
     wrong = 0
     with TemporaryDirectory() as scratch:
         reader = Reader(ROOT, Path(scratch))
@@ -299,7 +281,7 @@ def main() -> int:
             for line, message in sorted([*check_page(page), *tried]):
                 print(f"{name}:{line}: {message}")
                 wrong += 1
-    for check in (check_references, check_log_citations, check_readme_times, check_navigation, check_generated):
+    for check in (check_references, check_readme_times, check_navigation, check_generated):
         for message in check():
             print(message)
             wrong += 1

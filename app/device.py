@@ -1,7 +1,7 @@
 """Serialize access to the app's device with a bounded first-in, first-out queue.
 
 Gradio's queue is not enough: it holds its slot for a whole comparison rather than one prompt, and after a cancellation
-it may start the next request before the pipeline has stopped.
+it may start the next request before the pipeline has stopped (tools/upstream/gradio-cancel-overlap.sh).
 """
 
 from __future__ import annotations

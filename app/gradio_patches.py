@@ -52,7 +52,7 @@ class Page(gr.Blocks):
     async def postprocess_data(self, block_fn: BlockFunction, predictions: Value, state: SessionState | None) -> Value:
         """Convert the outputs of an event handler, and free the component copies that Gradio leaks."""
         outputs = await super().postprocess_data(block_fn, predictions, state)
-        # Gradio copies a component for each update, and keeps each copy (findings/gradio-update-copies.sh).
+        # Gradio copies a component for each update, and keeps each copy (tools/upstream/gradio-update-copies.sh).
         for components in (state.blocks_config.blocks, state.config_values) if state else ():
             for copy_id in components.keys() - self.blocks.keys():
                 del components[copy_id]

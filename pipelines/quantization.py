@@ -115,7 +115,8 @@ def apply_autocast_to_quantized_layers(model: torch.nn.Module) -> None:
     """Make the quantized linear layers of `model` return the autocast dtype, as `torch.nn.Linear` does.
 
     bitsandbytes and torchao's int8 return the dtype of the input, and LayerNorm outputs fp32 under autocast. A
-    transformer's residual stream would become fp32, which doubles the activations that training keeps.
+    transformer's residual stream would become fp32, which doubles the activations that training keeps
+    (tools/upstream/bitsandbytes-4bit-autocast.sh).
 
     Args:
         model: any model. One without quantized layers is not changed.

@@ -125,6 +125,7 @@ def _explain_clip_skip(pipeline: DiffusionPipeline, clip_skip: object) -> None:
 
 def _patch_clip_skip(pipeline: DiffusionPipeline) -> None:
     """Make `clip_skip` work with transformers 5, whose CLIP encoder no longer has a `text_model`."""
+    # tools/upstream/clip-skip-transformers-5.sh shows the error.
     encoder = getattr(pipeline, "text_encoder", None)
     if hasattr(encoder, "final_layer_norm"):  # SD 1, SD 2 and LCM call `text_encoder.text_model.final_layer_norm`
         # Bypass torch's __setattr__, which would register the encoder as its own submodule.
@@ -151,7 +152,8 @@ def _check_size(
 def unwrap_compiled(pipeline: DiffusionPipeline) -> None:
     """Remove the `torch.compile` wrappers of the components in place, since diffusers and peft cannot handle them.
 
-    The setting `model.compile` compiles the denoiser again, with its LoRA.
+    For example, diffusers does not unload their LoRAs (tools/upstream/unload-lora-compiled.sh). The setting
+    `model.compile` compiles the denoiser again, with its LoRA.
     """
     for name, component in pipeline.components.items():
         unwrapped = unwrap_module(component)

@@ -222,7 +222,7 @@ def enable_expert_gradients(denoiser: torch.nn.Module) -> None:
     """Put mixtures of experts in training mode whenever gradients are enabled.
 
     In evaluation mode, those of HiDream run their experts under `no_grad`, which also cuts the gradient of earlier
-    layers. Their children stay in evaluation mode.
+    layers (tools/upstream/hidream-experts-no-grad.sh). Their children stay in evaluation mode.
     """
 
     def follow_grad_mode(module: torch.nn.Module, args: tuple) -> None:

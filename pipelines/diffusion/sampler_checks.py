@@ -37,7 +37,7 @@ class SchedulerProbe:
 
     @property
     def diverges(self) -> bool:
-        """Whether even a perfect model would give unusable latents."""
+        """Whether even a perfect model would give unusable latents (tools/upstream/heun-cosine-schedule.sh)."""
         return math.isnan(self.output_std) or self.output_std > MAX_LATENT_STD
 
 

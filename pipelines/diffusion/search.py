@@ -95,7 +95,8 @@ class BestOfNPipeline:
         if not set(names) <= {"images", "rewards"}:
             raise ConfigError(f"best-of-n cannot return output={requested!r}: ask for 'images' or 'rewards'")
         has_several_prompts = not isinstance(arguments["prompt"], str) and len(arguments["prompt"]) > 1
-        if has_several_prompts and self.batch_size > 1:  # SDXL would pair them with each other's pooled embeddings
+        # SDXL would pair them with each other's pooled embeddings (tools/upstream/modular-sdxl-pooled-order.sh).
+        if has_several_prompts and self.batch_size > 1:
             raise ConfigError("with a batch_size above 1, best-of-n of a modular pipeline takes one prompt per call")
         output = self._generate_best(arguments)
         state = PipelineState({"images": output.images, "rewards": output.rewards})

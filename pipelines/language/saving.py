@@ -2,6 +2,7 @@
 
 These programs expect the files of transformers 4, the format of most published models. Where transformers 5 has moved
 or dropped an entry, they fall back to a default, mostly without a warning. transformers 5 reads both formats.
+See tools/upstream/ollama-transformers-5-folder.sh and tools/upstream/tokenizer-transformers-5-to-4.sh.
 """
 
 from __future__ import annotations

@@ -103,7 +103,7 @@ def convert_to_kohya(
     layers = list_layer_names(state)
     original_names = get_original_names(pipeline)
     # diffusers ignores the alphas of attention layers that differ from the others. So all layers of a UNet get the
-    # same alpha, and B makes up for a different rank.
+    # same alpha, and B makes up for a different rank (tools/upstream/kohya-alpha-by-layer.sh).
     alpha = len(state[layers[0] + LORA_A])
     converted = {}
     skipped = []

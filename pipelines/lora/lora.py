@@ -362,7 +362,8 @@ class Lora(Adapter):
     def _state_dict_keys(self) -> dict[str, dict[str, str]]:
         """For each component, the key in its state dict of each tensor that peft saves, by peft's name.
 
-        peft is asked once and for the LoRA's tensors only, because it compares each tensor with each layer.
+        peft is asked once and for the LoRA's tensors only, because it compares each tensor with each layer
+        (tools/upstream/peft-state-dict-quadratic.sh).
         """
         keys = {}
         for component, module in self.modules.items():

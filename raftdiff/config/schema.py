@@ -892,7 +892,8 @@ def _find_size_conflicts(config: RunConfig) -> Iterator[str]:
     model = config.model
     if config.sampling.sizes and (model.height or model.width):
         yield "sampling.sizes replaces model.height and model.width; remove them, or sampling.sizes"
-    if (model.height is None) != (model.width is None):  # Stable Diffusion ignores one without the other
+    # Stable Diffusion ignores one without the other (tools/upstream/stable-diffusion-one-size.sh).
+    if (model.height is None) != (model.width is None):
         yield "model.height and model.width: set both, or neither for the size of the pipeline"
 
 

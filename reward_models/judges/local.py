@@ -169,7 +169,7 @@ class LocalJudge(ModelJudge):
         """Return True if the question's images are small enough to skip upscaling and splitting.
 
         The image processor of SmolVLM and Idefics 3 makes 17 tiles of even the smallest image, which takes minutes on
-        a CPU.
+        a CPU (tools/upstream/smolvlm-small-pictures.sh).
         """
         return all(max(image.size) <= self._tile_size for image in question.images)
 

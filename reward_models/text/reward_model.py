@@ -151,7 +151,8 @@ class RewardModel(Reward):
         """Pad a batch and return its logits, float32 [B, L], as the model computes them for each text alone.
 
         Decoders read the logits at the last token that is not the padding token, or at the last token if they have no
-        padding token. In that case, a token that no text ends with is used for padding temporarily.
+        padding token. In that case, a token that no text ends with is used for padding temporarily. The end token
+        would not do (tools/upstream/reward-model-end-token.sh).
         """
         config = self.model.config.get_text_config()
         original_pad_token_id = config.pad_token_id

@@ -132,7 +132,8 @@ def load_optimizer_tensors(
         elif key == "step" and not (group.get("capturable") or group.get("fused")):
             parameter_state[key] = tensor.clone()  # it stays on the CPU, except for kernels that read it on the device
         elif tensor.shape == parameter.shape:
-            # Use the parameter's strides: fused kernels walk both in memory order and would mix up the elements.
+            # Use the parameter's strides: fused kernels walk both in memory order and would mix up the elements
+            # (tools/upstream/adamw-restored-moments.sh).
             buffer = torch.empty_like(parameter, dtype=tensor.dtype, device=target_device, requires_grad=False)
             parameter_state[key] = buffer.copy_(distribute(tensor, buffer))
         else:

@@ -31,6 +31,6 @@ def freeze_imported_objects() -> Iterator[None]:
 
 
 def _unfreeze_for_triton() -> None:
-    """Keep triton from reporting frozen objects as leaks (findings/triton-gc-freeze.sh), which slows down the exit."""
+    """Keep triton from reporting frozen objects as leaks at the exit (tools/upstream/triton-gc-freeze.sh)."""
     if "triton" in sys.modules:
         gc.unfreeze()

@@ -24,7 +24,8 @@ from support.tiny_models import WIDTH, make_unet, make_vae
 
 from .parts import LETTERS, make_decoder_config, register_family
 
-# torch 2.16 has no `jit.script`, which Kolors needs up to diffusers 0.43 (findings/auto-pipeline-torch-jit.sh).
+# torch 2.16 has no `jit.script`, which Kolors needs up to diffusers 0.43
+# (tools/upstream/auto-pipeline-torch-jit.sh).
 with patch.object(torch.jit, "script", lambda function: function, create=True):
     from diffusers import KolorsPipeline
     from diffusers.pipelines.kolors import ChatGLMTokenizer

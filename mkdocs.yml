@@ -80,6 +80,7 @@ nav:
           - Read a run folder with pandas: notebooks/run-folder.ipynb
   - Reference:
       - CLI, settings and Python API: reference.md
+      - How the verdict decides: verdicts.md
       - Results: results.md
       - Experimental features: experimental.md
       - Guarantees: guarantees.md

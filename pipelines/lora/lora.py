@@ -137,6 +137,7 @@ class Lora(Adapter):
         self.configs = {name: self.config}
         for encoder in encoders:
             encoder_state = initial_by_component.get(encoder, {})
+            # Only attention, because ComfyUI can drop other layers of a text encoder.
             targets = None if encoder_state else "attention"  # None keeps the layers of the initial LoRA
             encoder_adapter = adapter.model_copy(update={"targets": targets, "rank": self.config.r})
             self.configs[encoder] = build_lora_config(

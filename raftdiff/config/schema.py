@@ -563,7 +563,7 @@ class EvaluationConfig(BaseConfig):
     final evaluation takes all."""
     max_final_seeds: Annotated[int, Field(ge=0)] | None = None
     """The final evaluation starts with `seeds_per_prompt` fresh seeds, and takes more while the gain is not clear, up
-    to this many for each prompt (docs/troubleshooting.md#the-final-evaluation). If absent, 3.5 times as many. With 0,
+    to this many for each prompt (docs/verdicts.md#the-final-evaluation). If absent, 3.5 times as many. With 0,
     the verdict rests on the evaluations during training."""
     other_prompts: str | list[str] | None = None
     """Prompts of other kinds, on which the exported round is checked for losses and broken samples. If absent, up to 24

@@ -1,4 +1,4 @@
-"""How many seeds the final evaluation takes (docs/troubleshooting.md#the-final-evaluation).
+"""How many seeds the final evaluation takes (docs/verdicts.md#the-final-evaluation).
 
 It is a group sequential test with the Haybittle-Peto boundary (Haybittle, 1971; Peto et al., 1976). An early look ends
 it only on overwhelming evidence, so that the last look can use the usual 95% interval.

@@ -1,4 +1,4 @@
-"""The verdict on a model (docs/troubleshooting.md#verdicts).
+"""The verdict on a model (docs/verdicts.md#the-verdicts).
 
 A verdict answers four questions: did the outputs change, is the model broken, did the objective improve, and what got
 worse? The answers come from the final evaluation, called `evidence` here. The advice also reads the `history` of the

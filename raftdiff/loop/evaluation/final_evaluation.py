@@ -1,4 +1,4 @@
-"""The final evaluation of the exported round (docs/troubleshooting.md#the-final-evaluation).
+"""The final evaluation of the exported round (docs/verdicts.md#the-final-evaluation).
 
 Each part stores its samples and scores in its own folder, and is published when it is complete. So an interrupted run
 repeats at most one batch. All processes must call these functions.

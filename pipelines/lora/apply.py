@@ -175,7 +175,7 @@ class AttachedLokr:
         if not hasattr(layer, "kernel_size"):
             return output + update(args[0]).to(output.dtype)
         kernel = update.to_dense().view(layer.weight.shape).to(args[0].dtype)
-        return output + layer._conv_forward(args[0], kernel, None).to(output.dtype)
+        return output + _compat.convolve_like(layer, args[0], kernel).to(output.dtype)
 
     def remove(self) -> None:
         """Leave the pipeline as it was."""

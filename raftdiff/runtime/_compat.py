@@ -81,6 +81,11 @@ def flash_attention(query: torch.Tensor, key: torch.Tensor, value: torch.Tensor)
     return torch.ops.aten._scaled_dot_product_flash_attention(query, key, value)[0]
 
 
+def convolve_like(layer: Any, x: torch.Tensor, kernel: torch.Tensor) -> torch.Tensor:
+    """Convolve with another kernel, and the stride, padding and groups of a layer. Its bias and hooks are left out."""
+    return layer._conv_forward(x, kernel, None)
+
+
 def is_mkldnn_bf16_supported() -> bool:
     """Return True if oneDNN has bf16 kernels for this CPU. torch must have been built with oneDNN."""
     import torch

@@ -34,6 +34,7 @@ from raftdiff.storage.manifests import publish_folder, read_meta
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.safetensors_files import write_safetensors
 from support.cli import run_cli, run_cli_failing
+from support.rounding import assert_all_same
 
 ARCHIVES = {path.name.removesuffix(".tar.xz"): path for path in sorted(Path(__file__).parent.glob("*.tar.xz"))}
 IMAGE_RUN = RunPaths(Path("runs/image"))
@@ -69,25 +70,26 @@ def resume(paths: RunPaths, *options: str) -> str:
 
 
 @pytest.mark.integration
-def test_run_is_extended_from_its_lora_with_the_present_recipe(monkeypatch, caplog):
+def test_run_is_extended_from_its_lora():
+    checkpoints = CheckpointManager(IMAGE_RUN.checkpoints)
+    lora = {name: tensor.clone() for name, tensor in load_export_adapter(checkpoints.load(2)).items()}
+    resume(IMAGE_RUN, "--rounds=3", "--training.target-drift=1e-16")
+    extended = checkpoints.load(3).tensors("adapter")
+    assert_all_same((extended[name] for name in lora), lora.values())
+    assert_all_same(
+        *([weights[name] for name in lora if "lora_B" in name] for weights in (extended, lora)), within=0.01
+    )
+
+
+@pytest.mark.integration
+def test_run_is_extended_with_the_present_recipe(caplog):
     reports = read_metrics(IMAGE_RUN.metrics)
     lines = IMAGE_RUN.metrics.read_bytes()
     stored = read_files(IMAGE_RUN.scores, IMAGE_RUN.rounds, IMAGE_RUN.evaluation)
-    checkpoint = CheckpointManager(IMAGE_RUN.checkpoints).load(2)
-    lora = {name: tensor.clone() for name, tensor in load_export_adapter(checkpoint).items()}
-    starts = []
-    train = raftdiff.Learner.train
-
-    def record_start(learner, *arguments, **options):
-        starts.append(learner.state()["adapter"])
-        return train(learner, *arguments, **options)
-
-    monkeypatch.setattr(raftdiff.Learner, "train", record_start)
     output = resume(IMAGE_RUN, "--rounds=3")
 
     assert "continues from its LoRA with the present recipe" in output
     assert "without algorithm.options.kl_weight: 0.01" in caplog.text
-    torch.testing.assert_close(starts[-1], lora, rtol=0, atol=0)
     assert IMAGE_RUN.metrics.read_bytes().startswith(lines)
     assert len(read_metrics(IMAGE_RUN.metrics)) == len(reports) + 1
     assert stored.items() <= read_files(IMAGE_RUN.folder).items()

@@ -10,12 +10,24 @@ import matplotlib.pyplot as plt
 import numpy as np
 from pydantic import BaseModel
 
-from raftdiff import __version__
-
 OUTCOME_FILE = "outcome.json"  # in the folder of a run
 CURRENT = "current"
 COLUMNS = ["class", "run", "seed", "images", "CPU min", "score", "SigLIP", "ViT", "RGB", "contrast", "diversity"]
 COLUMNS += ["verdict", "time to the older score"]
+BEST_OF = 8
+OWN_COLUMNS = ["class", "run", "seed", "images", "SigLIP", "ViT", f"base, best of {BEST_OF}", "layout", "contrast"]
+OWN_COLUMNS += ["own images"]
+
+
+class OwnImages(BaseModel, frozen=True):
+    """A run's images of its class, beside the base model's own. See `benchmarks.photo_pool`."""
+
+    count: int
+    """Of the base model's images of the class."""
+    layout_ratio: float
+    contrast_ratio: float
+    best_of_n_fraction: float
+    """How often the best of `BEST_OF` images of the base model is of the class."""
 
 
 class Outcome(BaseModel, frozen=True):
@@ -39,6 +51,7 @@ class Outcome(BaseModel, frozen=True):
     contrast_ratio: float
     diversity_ratio: float
     verdict: str
+    own_images: OwnImages | None = None
 
     @property
     def key(self) -> tuple[str, str, int, str]:
@@ -47,8 +60,8 @@ class Outcome(BaseModel, frozen=True):
 
     @property
     def label(self) -> str:
-        """The method and the version."""
-        return f"{self.method}, {__version__ if self.version == CURRENT else self.version}"
+        """The method, and the version if it is an older one."""
+        return self.method if self.version == CURRENT else f"{self.method}, {self.version}"
 
 
 def find_minutes_to_score(outcome: Outcome, score: float) -> float:
@@ -90,6 +103,19 @@ def format_rows(outcomes: Sequence[Outcome]) -> list[list[str]]:
                 format_time_ratio(outcome, outcomes),
             ]
         )
+    return rows
+
+
+def format_own_rows(outcomes: Sequence[Outcome]) -> list[list[str]]:
+    """Return the cells of `OWN_COLUMNS` for each run that was compared with the base model's own images."""
+    rows = []
+    for outcome in outcomes:
+        if own := outcome.own_images:
+            counts = (outcome.siglip_counts[1], outcome.vit_counts[1])
+            fractions = [count[outcome.class_name] / sum(count.values()) for count in counts]
+            fractions += [own.best_of_n_fraction, own.layout_ratio, own.contrast_ratio]
+            run = [outcome.class_name, outcome.label, str(outcome.seed), str(outcome.images[-1])]
+            rows.append([*run, *(f"{fraction:.0%}" for fraction in fractions), str(own.count)])
     return rows
 
 

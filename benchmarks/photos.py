@@ -3,8 +3,9 @@
 Each run is `raftdiff demo photos` with another class, in a process of its own with one thread, and resumes from its
 folder in `--output`. Its curve is SigLIP's score on the fresh images of each round, and on 32 held-out seeds at the
 end. Times are CPU time without evaluations. A ViT that no run trains on also classifies the held-out images.
+A second table compares them with the base model's own images of the class, among the `--pool-images` that it draws.
 
-    python -m benchmarks.photos --classes car ship --seeds 0 1 --images 256 --against 0.7.0
+    python -m benchmarks.photos --classes car ship --seeds 0 1 --images 256 --against 0.8.0
     python -m benchmarks.photos --classes car --methods random --images 384
     python -m benchmarks.photos --classes car ship horse --quick --set training.epochs=2
 
@@ -38,7 +39,8 @@ from raftdiff.workflows.report import rewrite_report
 
 from . import held_out_gain, timed_run
 from .common import apply_assignments, build_parser, print_table
-from .photo_outcomes import COLUMNS, CURRENT, OUTCOME_FILE, Outcome, format_rows, plot
+from .photo_outcomes import COLUMNS, CURRENT, OUTCOME_FILE, OWN_COLUMNS, Outcome, format_own_rows, format_rows, plot
+from .photo_pool import Classified, compare_with_own_images, load_pool
 from .time_to_gain import OLD_COMMITS, REPOSITORY, install_old_version, read_settings
 
 ROUND_IMAGES = 32
@@ -99,9 +101,10 @@ def measure(version: str, method: str, class_name: str, seed: int, args: Namespa
     base = result.reports[0].evaluations[0]
     store = open_evaluation_store(folder, guidance_scale=1.0)
     base_samples, samples = (list(store.read_samples(round)) for round in (0, result.reports[-1].round))
-    before, after = stack_images(base_samples), stack_images(samples)
+    base_classified, classified = classify(base_samples), classify(samples)
+    before, after = base_classified.images, classified.images
+    pool = load_pool(describe_run(class_name, ROUND_IMAGES), classify, args.pool_images, folder.parent / "pool")
     save_image(torch.cat([before, after]) / 255, folder.parent / f"{folder.name}.png", nrow=16, padding=1, pad_value=1)
-    (base_siglip, base_vit), (siglip, vit) = count_classes(base_samples), count_classes(samples)
     outcome = Outcome(
         version=version,
         method=method,
@@ -111,12 +114,13 @@ def measure(version: str, method: str, class_name: str, seed: int, args: Namespa
         minutes=[*minutes, next(elapsed)],
         scores=[*scores, evaluation.metrics["siglip"].mean],
         held_out_scores=(base.metrics["siglip"].mean, evaluation.metrics["siglip"].mean),
-        siglip_counts=(base_siglip, siglip),
-        vit_counts=(base_vit, vit),
+        siglip_counts=(count_classes(base_classified.prob_NC), count_classes(classified.prob_NC)),
+        vit_counts=(count_classes(classify_with_vit(base_samples)), count_classes(classify_with_vit(samples))),
         color_change=(after - before).mean((0, 2, 3)).tolist(),
         contrast_ratio=float(after.std((2, 3)).mean() / before.std((2, 3)).mean()),
         diversity_ratio=evaluation.metrics["diversity"].mean / base.metrics["diversity"].mean,
         verdict=result.verdict.kind,
+        own_images=compare_with_own_images(classified, pool, list(CAPTIONS).index(class_name)),
     )
     (folder / OUTCOME_FILE).write_text(outcome.model_dump_json(), encoding="utf-8")
     return outcome
@@ -130,25 +134,28 @@ def load_classifiers() -> tuple[ZeroShotReward, Any, Any]:
 
 
 @torch.no_grad()
-def count_classes(samples: Sequence[Sample]) -> tuple[dict[str, int], dict[str, int]]:
-    """Count the images of each class, by SigLIP and by the ViT."""
-    siglip, vit, processor = load_classifiers()
-    imagenet_BI = vit(**processor([sample.image for sample in samples], return_tensors="pt")).logits.softmax(1)
-    vit_BC = torch.stack([imagenet_BI[:, ids].sum(1) for ids in IMAGENET_IDS.values()], dim=1)
-    siglip_counts, vit_counts = (
-        dict(zip(CAPTIONS, prob_BC.argmax(1).bincount(minlength=len(CAPTIONS)).tolist(), strict=True))
-        for prob_BC in (siglip.classify(samples), vit_BC)
-    )
-    return siglip_counts, vit_counts
+def classify(samples: Sequence[Sample]) -> Classified:
+    """Classify the images with SigLIP."""
+    siglip, _, _ = load_classifiers()
+    images = torch.stack([sample.image for sample in samples if sample.image is not None]).float()
+    return Classified(images, siglip.classify(samples))
 
 
-def stack_images(samples: Sequence[Sample]) -> torch.Tensor:
-    """Return the images, float32 [B, 3, H, W] in [0, 255]."""
-    return torch.stack([sample.image for sample in samples if sample.image is not None]).float()
+@torch.no_grad()
+def classify_with_vit(samples: Sequence[Sample]) -> torch.Tensor:
+    """Return the ViT's probability of each class, [N, C]."""
+    _, vit, processor = load_classifiers()
+    imagenet_NI = vit(**processor([sample.image for sample in samples], return_tensors="pt")).logits.softmax(1)
+    return torch.stack([imagenet_NI[:, ids].sum(1) for ids in IMAGENET_IDS.values()], dim=1)
+
+
+def count_classes(prob_NC: torch.Tensor) -> dict[str, int]:
+    """Count the images that are most likely of each class."""
+    return dict(zip(CAPTIONS, prob_NC.argmax(1).bincount(minlength=len(CAPTIONS)).tolist(), strict=True))
 
 
 def main() -> None:
-    parser = build_parser(__doc__ or "", seeds=[0], images=256, against_images=384)
+    parser = build_parser(__doc__ or "", seeds=[0], images=256, against_images=256, pool_images=480)
     parser.add_argument("--classes", nargs="+", choices=list(CAPTIONS), default=["car", "ship", "bird"])
     parser.add_argument("--methods", nargs="+", choices=list(METHODS), default=["raft"])
     parser.add_argument("--against", choices=list(OLD_COMMITS), help="also run this version, and compare with it")
@@ -165,6 +172,8 @@ def main() -> None:
     runs = product(args.classes, args.methods, args.seeds, versions)
     outcomes = [measure(version, method, class_name, seed, args) for class_name, method, seed, version in runs]
     print_table("\nThe base model and the last round, on 32 held-out seeds", COLUMNS, format_rows(outcomes))
+    title = "\nThe run's images of its class, relative to the base model's own"
+    print_table(title, OWN_COLUMNS, format_own_rows(outcomes))
     plot(outcomes, output / "curves.png")
     print(f"\nThe curves are in {output / 'curves.png'}, and the images of each run beside it, below the base model's")
 

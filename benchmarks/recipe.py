@@ -7,7 +7,7 @@ student, or replace the reward with noise. `sentiment`, `rings` and the photos d
 its folder in `--output`. The case `options` has a table of its own, with the rows of `benchmarks.options`.
 
     python -m benchmarks.recipe
-    python -m benchmarks.recipe --cases unet-left transformer-left unet-rating transformer-rating --against 0.6.0
+    python -m benchmarks.recipe --cases unet-left transformer-left unet-rating transformer-rating --against 0.8.0
     python -m benchmarks.recipe --cases unet-easy transformer-easy unet-counting --algorithms raft
     python -m benchmarks.recipe --cases unet-easy transformer-easy --algorithms raft --seeds 0 --version 0.4.0
     python -m benchmarks.recipe --cases unet-counting --images 6144 --round-images 32
@@ -57,13 +57,14 @@ from .few_steps import STUDENT_STEPS, find_student
 from .models import MODELS, describe_model
 from .time_to_gain import OLD_COMMITS, install_old_version
 
-TASKS = {"left": 512, "rating": 512, "easy": 512, "counting": 1536, "detail": 64, "car": 96}
+TASKS = {"left": 3072, "rating": 3072, "noise": 3072, "easy": 512, "counting": 1536, "detail": 64, "car": 96}
 """The number of training images of each task. The last two are for the photos, and the others for the toy models."""
 TABLE = {
     "unet-left": ["raft"],
     "transformer-left": ["raft"],
     "unet-rating": ["raft"],
     "transformer-rating": ["raft"],
+    "transformer-noise": ["raft"],
     "unet-easy": ["raft", "reward-gradient", "dpo", "rest", "policy-gradient", "nft"],
     "transformer-easy": ["raft", "reward-gradient", "dpo", "rest"],
     "transformer-bf16-easy": ["raft"],
@@ -94,8 +95,9 @@ STUDENT_CASES = {
     "student-large-steps": {"target_drift": 0.1},
     "student-high-noise": {"target_drift": 0.1, "timesteps": "high-noise"},
 }
-COLUMNS = ["case", "algorithm", "gain, by seed", "mean", "in stds", "judge", "diversity", "verdicts"]
-COLUMNS += ["passes", "CPU seconds", "rounds near the target drift"]
+BEST_OF = 8  # the held-out seeds of a taste
+COLUMNS = ["case", "algorithm", "gain, by seed", "mean", "in stds", "judge", "right", f"base, best of {BEST_OF}"]
+COLUMNS += ["diversity", "verdicts", "passes", "CPU seconds", "rounds near the target drift"]
 VERSION_COLUMNS = ["older gain, by seed", "passes to that gain, over its own"]
 FULLY_RIGHT = "fully-right"
 # By case or task, in their own units. Other cases report the combined reward.
@@ -110,6 +112,7 @@ GAIN_METRICS = {
     "counting-examples": FULLY_RIGHT,
 }
 TASTES = {"left": {"name": f"{tastes.__file__}:left", "label": "left"}, "rating": {"name": "shapes-rating"}}
+STRICT_ORACLE = {"name": "shapes-oracle", "label": FULLY_RIGHT, "weight": 0, "options": {"strict": True}}
 SHARPNESS = {"name": "image-stats", "label": "sharpness", "options": {"metric": "sharpness"}}
 WITHOUT_OTHER_PROMPTS: dict[str, Any] = {"evaluation": {"other_prompts": []}}  # no table reads them
 OFFLINE_DPO = {"name": "dpo", "options": {"source": "offline"}}
@@ -168,15 +171,15 @@ def describe_task(task: str) -> dict[str, Any]:
             "evaluation": {"seeds_per_prompt": 16, "held_out_rewards": [SHARPNESS]},
         }
     settings = describe_toy_model(5.0)
-    if task in TASTES:  # beside the oracle, at an equal weight
-        settings["evaluation"]["held_out_rewards"] = [TOY_CLIP]
-        return settings | {"prompts": {"source": "shapes:open/144/77"}, "rewards": [TASTES[task], "shapes-oracle"]}
+    if task in TASTES or task == "noise":  # the only reward. Nothing but the recipe keeps the prompts
+        evaluation = {"held_out_rewards": [TOY_CLIP, STRICT_ORACLE], "seeds_per_prompt": BEST_OF, "max_final_seeds": 0}
+        changes = {"prompts": {"source": "shapes:open/144/77"}, "rewards": [TASTES.get(task, NoiseReward.name)]}
+        return merge_settings(settings, changes, {"evaluation": evaluation})
     settings["sampling"]["num_inference_steps"] = 20
     settings["evaluation"]["held_out_rewards"].append("shapes-rating")
     if task == "counting":  # prompts for two or three objects, and the oracle's fraction of checks as the reward
-        fully_right = {"name": "shapes-oracle", "label": FULLY_RIGHT, "weight": 0, "options": {"strict": True}}
         settings["prompts"] = {"source": datasets.COUNTING_PROMPTS}
-        settings["rewards"] = ["shapes-oracle", fully_right]
+        settings["rewards"] = ["shapes-oracle", STRICT_ORACLE]
         prompts = datasets.HELD_OUT_COUNTING_PROMPTS
         settings["evaluation"] = {
             "prompts": prompts,
@@ -361,7 +364,7 @@ def measure(case: str, algorithm: str, seed: int, version: str, args: Namespace)
     round_images = args.round_images or (OLD_ROUND_IMAGES if is_old and not case.startswith("photos") else 0)
     settings = _name_run(name, algorithm, seed, output)
     settings |= describe_case(case, algorithm, output, args.images, round_images)
-    if case.rpartition("-")[2] in TASTES and not is_old:
+    if case.rpartition("-")[2] in TASTES and args.against and not is_old:
         settings["evaluation"]["every"] = math.ceil(TASTE_EVALUATION_IMAGES / (round_images or ROUND_IMAGES))
     if is_old:
         settings["evaluation"].pop("num_interim_prompts", None)  # they always take all prompts
@@ -429,9 +432,7 @@ def summarize(case: str, results: Sequence[Result]) -> list[str]:
     gains = [compute_gain(case, result) for result in results]
     metric = get_gain_metric(case)
     base_std = mean(stdev(result.base[0].per_sample[metric]) for result in results)
-    is_taste = case.rpartition("-")[2] in TASTES
     judge = results[0].config.evaluation.held_out_rewards[0].reported_name
-    oracle = f", oracle {mean(r.aligned[0].gains['shapes-oracle'].mean for r in results):+.3f}" if is_taste else ""
     judge_gain = mean(result.aligned[0].gains[judge].mean for result in results)
     diversity = mean(
         result.aligned[0].metrics["diversity"].mean / result.base[0].metrics["diversity"].mean for result in results
@@ -441,13 +442,29 @@ def summarize(case: str, results: Sequence[Result]) -> list[str]:
         ", ".join(f"{gain:+.2f}" for gain in gains),
         f"{mean(gains):+.2f}",
         f"{mean(gains) / base_std:+.2f}",
-        f"{judge_gain:+.3f}{oracle}",
+        f"{judge_gain:+.3f}",
+        *(format_right_images(metric, results) if FULLY_RIGHT in results[0].base[0].metrics else ["", ""]),
         f"{diversity:.0%}",
         ", ".join(result.verdict.kind for result in results),
         f"{mean(count_training_passes(result.reports) for result in results):,.0f}",
         f"{mean(timed_run.read_cpu_seconds(result.folder) for result in results):.0f}",
         f"{sum(0.5 <= ratio <= 2 for ratio in ratios)} of {len(ratios)}",
     ]
+
+
+def format_right_images(metric: str, results: Sequence[Result]) -> list[str]:
+    """Format the fully right images of the base model and the last round, and what the base's best of N would give."""
+    rights = []
+    best_gains = []
+    best_rights = []
+    for result in results:
+        base, last = (result.reports[index].evaluations[0] for index in (0, -1))
+        rights.append(f"{base.metrics[FULLY_RIGHT].mean:.0%} → {last.metrics[FULLY_RIGHT].mean:.0%}")
+        if result.config.evaluation.seeds_per_prompt == BEST_OF:
+            value_PK, right_PK = (np.reshape(base.per_sample[name], (-1, BEST_OF)) for name in (metric, FULLY_RIGHT))
+            best_gains.append(value_PK.max(1).mean() - value_PK.mean())
+            best_rights.append(right_PK[np.arange(len(right_PK)), value_PK.argmax(1)].mean())
+    return [", ".join(rights), f"{np.mean(best_gains):+.2f}, {np.mean(best_rights):.0%} right" if best_gains else ""]
 
 
 def save_row(row: Sequence[str], folder: Path) -> None:

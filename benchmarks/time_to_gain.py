@@ -26,7 +26,7 @@ from raftdiff.config.comparison import merge_settings
 
 from .common import parse_args, print_table
 
-OLD_COMMITS = {"0.4.0": "e7f89d7c", "0.5.0": "ca8fc9ae", "0.6.0": "ba3786eb", "0.7.0": "88494806"}
+OLD_COMMITS = {"0.4.0": "e7f89d7c", "0.5.0": "ca8fc9ae", "0.6.0": "ba3786eb", "0.7.0": "88494806", "0.8.0": "79517937"}
 REPOSITORY = Path(__file__).parents[1]
 METRICS = {"demo": ["reward", "shapes-rating", "shapes-oracle"], "photos": ["siglip", "siglip-car"]}
 

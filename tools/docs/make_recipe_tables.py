@@ -17,7 +17,7 @@ DOCS = Path(__file__).parents[2] / "docs"
 PAGE = DOCS / "results.md"
 RESULTS = DOCS / "results" / "recipe.json"
 TABLE_REGION = re.compile(r"(?s)(<!-- cases: (?P<cases>.*?) -->\n).*?(?=<!-- end -->)")
-COLUMNS = ["case", "algorithm", "gain, by seed", "judge", "diversity", "verdicts", "passes"]
+COLUMNS = ["case", "algorithm", "gain, by seed", "judge", "right", "base, best of 8", "diversity", "verdicts", "passes"]
 
 
 def page() -> str:
@@ -27,7 +27,7 @@ def page() -> str:
     def fill(region: re.Match[str]) -> str:
         rows = [COLUMNS, ["---"] * len(COLUMNS)]
         for case in region["cases"].split("; "):
-            rows += [[row[column] for column in COLUMNS] for row in results if row["case"] == case]
+            rows += [[row.get(column, "") for column in COLUMNS] for row in results if row["case"] == case]
         table = "\n".join(f"| {' | '.join(row)} |" for row in rows)
         return f"{region[1]}\n{table}\n\n"
 

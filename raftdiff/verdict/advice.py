@@ -57,6 +57,8 @@ def suggest_more_training(config: RunConfig, reports: Sequence[RoundReport]) -> 
     training = config.training
     if not _find_drift_below_target(config, reports):
         return scale_step_size(training, config.model.modality, STEP_FACTOR)
+    if training.optimizer == "kfac":  # its step is short only if a round has few pairs
+        return {"sampling.samples_per_prompt": 2 * config.sampling.samples_per_prompt}
     settings: dict[str, object] = {}
     if training.steps:
         settings["training.steps"] = 2 * training.steps

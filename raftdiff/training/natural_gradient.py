@@ -26,7 +26,7 @@ from raftdiff.runtime.processes.sharding import should_shard
 from raftdiff.storage.sample_shards import read_examples
 
 from .batches import RoundBatches, make_generator
-from .colors import ColorMatcher, stress_colors
+from .colors import choose_kept_fractions, match_colors, stress_colors
 from .drift import DriftMeter
 from .gradients import GradientComputer, is_finite
 from .kfac import Kfac, find_lora_sites
@@ -76,18 +76,18 @@ class NaturalGradient(RoundOptimizer):
         self._kfac = Kfac(sites, policy.device)
         self._sum = [torch.zeros(site.weight_B.shape[:2], device=policy.device) for site in sites]
         self._unit_length = INITIAL_LENGTH
-        self._colors = ColorMatcher()
+        self._kept_colors_F = torch.ones(1)
 
     def start_round(self, batches: RoundBatches, *, resumes: bool) -> None:
         """Update the Fisher matrix, and measure the colors of the pairs. See `RoundOptimizer.start_round`."""
         if not resumes:
             for index in range(count_fisher_updates(is_first_step=not self._weights.num_updates)):
                 self._update_fisher(batches, index)
-        self._colors.prepare_round(read_examples([example])[0] for example in batches.examples)
+        self._kept_colors_F = choose_kept_fractions(read_examples([example])[0] for example in batches.examples)
 
     def train_batch(self, batches: RoundBatches, index: int, schedule: Schedule) -> dict[str, float]:
         """Add the gradient of a batch to the round's, at a norm that does not depend on its noise levels."""
-        rows = [self._colors.match(row) for row in read_examples(batches[index])]
+        rows = [match_colors(row, self._kept_colors_F) for row in read_examples(batches[index])]
         width = (self._policy.max_stable_quantile - MIN_TRAINED_QUANTILE) / len(batches)
         low = MIN_TRAINED_QUANTILE + index * width
         metrics = self._gradients.compute_batch(rows, batches.round, index, band=(low, low + width), updates=0)
@@ -202,10 +202,9 @@ class NaturalGradient(RoundOptimizer):
     # -- state --------------------------------------------------------------------------------------------------------
 
     def get_tensors(self) -> dict[str, torch.Tensor]:
-        """Return the Fisher matrix, the round's gradient and the first colors. See `RoundOptimizer.get_tensors`."""
+        """Return the Fisher matrix and the round's gradient. See `RoundOptimizer.get_tensors`."""
         tensors = {f"factor.{index}": value for index, value in enumerate(self._kfac.factors)}
-        tensors |= {f"gradient.{index}": value for index, value in enumerate(self._sum)}
-        return tensors | {"first_colors": self._colors.first_colors}
+        return tensors | {f"gradient.{index}": value for index, value in enumerate(self._sum)}
 
     def get_numbers(self) -> dict[str, float]:
         """Return where the next line search starts. See `RoundOptimizer.get_numbers`."""
@@ -216,8 +215,6 @@ class NaturalGradient(RoundOptimizer):
         own_tensors = self.get_tensors()
         if own_tensors.keys() != tensors.keys():
             raise WeightsError("the optimizer state is not that of training.optimizer: kfac with this adapter")
-        del own_tensors["first_colors"]  # whose shape is not known before the first round
-        self._colors.first_colors = tensors["first_colors"].cpu().clone()
         for name, tensor in own_tensors.items():
             tensor.copy_(tensors[name])
         self._unit_length = numbers["unit_length"]

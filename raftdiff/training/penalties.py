@@ -15,6 +15,7 @@ import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from statistics import fmean
 
 import numpy as np
 
@@ -47,12 +48,12 @@ class RewardGuard:
     """Keeps each of several rewards from falling for the sake of the others.
 
     A reward gets extra weight in the ranking, in two ways. If the round's better samples would score lower in it, it
-    gets as much as removes that correlation. And while its mean is below the first round's, a Lagrange multiplier
-    grows, as in Moskovitz et al. (arXiv 2310.04373).
+    gets as much as removes that correlation. And while its mean is more than a standard error below the first round's,
+    a Lagrange multiplier grows, as in Moskovitz et al. (arXiv 2310.04373).
 
     Attributes:
         accepted_losses: the names of the rewards that may fall.
-        numbers: the `mean.NAME` and `std.NAME` of each reward in the first round, and its `multiplier.NAME`.
+        numbers: for each reward, its first round's `mean.NAME`, `std.NAME` and `error.NAME`, and its `multiplier.NAME`.
     """
 
     accepted_losses: Collection[str] = ()
@@ -62,17 +63,18 @@ class RewardGuard:
         """Return the guard after a round of new samples."""
         numbers = dict(self.numbers)
         for name in self._list_guarded(groups):
-            scored = [s for group in groups for s in group.scored if name in s.objectives and not s.sample.is_user_data]
-            if not scored:
+            pools = [
+                [s for s in group.scored if name in s.objectives and not s.sample.is_user_data] for group in groups
+            ]
+            if not any(pools):
                 continue
-            score_N = np.array([s.scores[name] for s in scored])
-            objective_N = np.array([s.objectives[name] for s in scored])
-            sign = np.sign((score_N - score_N.mean()) @ objective_N)  # that of the reward's weight
-            first_mean = numbers.setdefault(f"mean.{name}", float(score_N.mean()))
-            std = max(numbers.setdefault(f"std.{name}", float(score_N.std())), score_N.std())
-            shortfall = sign * (first_mean - score_N.mean()) / std if std else 0.0
+            mean, std, error, sign = _summarize([pool for pool in pools if pool], name)
+            first_mean = numbers.setdefault(f"mean.{name}", mean)
+            std = max(std, numbers.setdefault(f"std.{name}", std))
+            error = math.hypot(error, numbers.setdefault(f"error.{name}", error))
+            shortfall = (sign * (first_mean - mean) - error) / std if std else 0.0
             multiplier = numbers.get(f"multiplier.{name}", 0.0) + MULTIPLIER_RATE * shortfall
-            numbers[f"multiplier.{name}"] = float(np.clip(multiplier, 0.0, MAX_MULTIPLIER))
+            numbers[f"multiplier.{name}"] = min(max(multiplier, 0.0), MAX_MULTIPLIER)
         return replace(self, numbers=numbers)
 
     def penalize(self, groups: Sequence[Group]) -> Sequence[Group]:
@@ -88,6 +90,17 @@ class RewardGuard:
     def _list_guarded(self, groups: Sequence[Group]) -> list[str]:
         names = dict.fromkeys(name for group in groups for scored in group.scored for name in scored.objectives)
         return [name for name in names if name not in self.accepted_losses] if len(names) > 1 else []
+
+
+def _summarize(pools: Sequence[Sequence[ScoredSample]], name: str) -> tuple[float, float, float, float]:
+    """Return the mean, the std and the standard error of a reward's scores by prompt, and the sign of its weight."""
+    score_N = np.array([scored.scores[name] for pool in pools for scored in pool])
+    objective_N = np.array([scored.objectives[name] for pool in pools for scored in pool])
+    # Rounds differ in their prompts, so these are the independent observations.
+    observations = [fmean(scored.scores[name] for scored in pool) for pool in pools] if len(pools) > 1 else score_N
+    error = np.std(observations) / math.sqrt(len(observations))
+    sign = np.sign((score_N - score_N.mean()) @ objective_N)
+    return float(score_N.mean()), float(score_N.std()), float(error), float(sign)
 
 
 def _get_objective(name: str, scored: ScoredSample) -> float:

@@ -13,7 +13,7 @@ from raftdiff.core.errors import WeightsError
 from raftdiff.core.policy import Policy
 from raftdiff.runtime.processes.sharding import swap_parameters
 
-AVERAGE_POWER = 1  # without `training.ema_decay`, the weights after update n count in proportion to about n ** this
+NUM_UNAVERAGED_UPDATES = 4  # at the start of a run, when the weights are still on their way
 
 
 class TrainedWeights:
@@ -64,7 +64,8 @@ class TrainedWeights:
     def _get_decay(self, num_updates: int) -> float:
         if self._ema_decay:
             return min(self._ema_decay, (1 + num_updates) / (10 + num_updates))  # it warms up
-        return (num_updates - 1) / (num_updates + AVERAGE_POWER)  # Shamir and Zhang, arXiv 1212.1824, section 5
+        count = max(1, num_updates - NUM_UNAVERAGED_UPDATES)
+        return (count - 1) / (count + 1)  # weights the averaged updates by 1, 2, 3, ... (arXiv 1212.2002)
 
     @torch.no_grad()
     def rescale_round(self, scale: float, num_updates: int) -> None:

@@ -88,10 +88,11 @@ def test_multiplier_grows_while_a_reward_is_worse_than_at_first(weight):
 
     guard = RewardGuard()
     multipliers = []
-    for change in (0, -0.5, -0.5, 0.25, 5, -9):
+    for change in (0, -0.5, -1, -1, 5, -9):
         guard = guard.observe(make_round(change))
         multipliers.append(guard.numbers["multiplier.b"])
-    assert multipliers == pytest.approx([0, 0.5, 1, 0.75, 0, MAX_MULTIPLIER])
+    error = 0.5**0.5  # of the difference between two means of four scores with a std of 1
+    assert multipliers == pytest.approx([0, 0, 1 - error, 2 - 2 * error, 0, MAX_MULTIPLIER])
     assert guard.numbers["multiplier.a"] == 0
     bonus = MAX_MULTIPLIER * 2**0.5 * weight
     assert list_penalties(guard.penalize(make_round(0))) == pytest.approx([bonus, -bonus, bonus, -bonus])

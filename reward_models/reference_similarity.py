@@ -165,7 +165,7 @@ class ReferenceSimilarityReward(ReferenceReward):
         return 1 - NEAR_COPY_RATIO * float(mean_distance)
 
     def _warn_if_held_out_are_copies(self) -> None:
-        """Warn if a held-out example is a resized or recompressed training example, which no hash detects."""
+        """Warn if a held-out example is near a training example in the embedding, although their thumbnails differ."""
         train = self.references.train
         cosine_HT = self._liked_ND[len(train) :] @ self._liked_ND[: len(train)].T
         if cosine_HT.max() >= self._near_copy_cosine:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from argparse import Namespace
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
@@ -35,7 +36,7 @@ class _ScoredItem:
 def run(args: Namespace, console: Console) -> None:
     """Score all samples with each reward in turn, print the means, and write the scores to a CSV file."""
     reward_configs = read_rewards(args)
-    is_text = args.path.is_file()
+    is_text = os.path.isfile(args.path)  # `Path.is_file` would raise for a name that is too long
     items: dict[str, _ScoredItem] = {}
     reward_names = []
     table = Table("reward", "mean", "95% interval", "scored")

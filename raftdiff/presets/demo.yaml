@@ -82,7 +82,7 @@ evaluation:
     - three green squares
     - three red squares
     - two red crosses
-    - a yellow triangle on a white background
+    - three yellow triangles on a white background
     - three blue squares on a white background
     - a purple square on a pink background
     - three orange squares on a pink background
@@ -90,7 +90,7 @@ evaluation:
     - two yellow squares on a cyan background
     - an orange triangle on a gray background
     - three red crosses on a gray background
-    - a blue triangle on a white background
+    - two blue triangles on a gray background
     - two green triangles on a white background
     - a red triangle on a pink background
     - three green triangles on a pink background

@@ -68,7 +68,9 @@ def test_clip_range_of_the_papers_is_widened_to_rounding(tmp_path, form, caplog)
     with caplog.at_level(logging.INFO, "raftdiff"):
         training = run_rounds(run).reports[1].training
 
-    rounding = float(CheckpointManager(config.folder / "checkpoints").load(1).tensors("counters")["rounding.bf16"])
+    rounding = float(
+        CheckpointManager(config.folder / "checkpoints").load(1).tensors("counters")["gradients.rounding.bf16"]
+    )
     assert rounding > STEP_CLIP[form]
     assert "algorithm.options.clip" in caplog.text
     assert training["ratio_change"] > 0
@@ -80,7 +82,7 @@ def test_resumed_run_keeps_measured_rounding(tmp_path):
     resumed = run_rounds(make_pipeline_run(copy_run(whole.config, tmp_path / "resumed", until=1)), resume=True)
 
     counters = [CheckpointManager(run.folder / "checkpoints").load(2).tensors("counters") for run in (whole, resumed)]
-    assert counters[0]["rounding.bf16"] == counters[1]["rounding.bf16"]
+    assert counters[0]["gradients.rounding.bf16"] == counters[1]["gradients.rounding.bf16"]
     assert read_exported_adapter(resumed.folder) == read_exported_adapter(whole.folder)
 
 
@@ -97,7 +99,7 @@ def test_rounding_is_measured_again_in_another_precision(tmp_path):
     config = make_bf16_config(tmp_path, {"clip": None}, rounds=2)
     config = config.model_copy(update={"training": config.training.model_copy(update={"precision": "fp32"})})
     run_rounds(make_pipeline_run(config), resume=True)
-    assert CheckpointManager(config.folder / "checkpoints").load(2).tensors("counters")["rounding.fp32"] == 0
+    assert CheckpointManager(config.folder / "checkpoints").load(2).tensors("counters")["gradients.rounding.fp32"] == 0
 
 
 @pytest.mark.parametrize("name", ["policy-gradient", "ppo"])

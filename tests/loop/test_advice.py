@@ -118,7 +118,7 @@ def test_advice_does_not_rely_on_a_target_that_is_out_of_reach(tmp_path, limits)
 def test_natural_gradient_is_advised_the_settings_that_act_on_it(tmp_path):
     training = {"learning_rate": "auto", "optimizer": "kfac"}
     config = resolve(make_tiny_config(tmp_path, training=training, algorithm={"options": {"baseline": True}}))
-    longer = follow(config, advise(config, simulate("unchanged"), training={"drift": 0.004}))
+    longer = follow(config, advise(config, simulate("unchanged"), training={"drift": 0.0004}))
     assert longer.sampling.samples_per_prompt == 2 * config.sampling.samples_per_prompt
     milder = follow(config, advise(config, simulate("broken"), phase=Phase(sampled_round=2, kl_scale=2.0)))
     assert milder.algorithm.options["kl_weight"] == pytest.approx(4 * config.algorithm.options["kl_weight"])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import diffusers
 import pytest
-import torch
 
 from raftdiff.assembly.best_of_n import best_of
 from raftdiff.assembly.build import build
@@ -83,10 +82,9 @@ def test_video_model_is_rejected_before_its_weights_are_read(tmp_path):
     assert "WanPipeline generates videos" in line
 
 
+@pytest.mark.gpu  # a CPU rejects fp16 for all models
 @pytest.mark.parametrize("settings", [{"model": {"dtype": "fp16"}}, {"training": {"precision": "fp16"}}])
-def test_z_image_in_fp16_is_rejected_before_its_weights_are_read(tmp_path, monkeypatch, settings):
-    # A CPU rejects fp16 for all models.
-    monkeypatch.setattr("raftdiff.assembly.build.resolve_device", lambda *_: torch.device("cpu"))
+def test_z_image_in_fp16_is_rejected_before_its_weights_are_read(tmp_path, settings):
     (tmp_path / "model_index.json").write_text('{"_class_name": "ZImagePipeline"}')
     model = {"path": str(tmp_path), **settings.get("model", {})}
     config = RunConfig(**settings | {"model": model}, output=str(tmp_path / "runs"))

@@ -88,13 +88,12 @@ def test_only_copies_are_near_copies(folder):
     assert not any(match.is_near_copy for match in reward.find_nearest(read_samples(folder / "samples")))
 
 
-def test_judge_warns_of_resized_training_example(folder, tmp_path, caplog):
-    for name in ("liked", "disliked"):
-        image = decode_image("", folder / name / "0.png")
-        image.save(tmp_path / f"{name}.png")
-        image.resize((64, 64), Image.Resampling.NEAREST).save(tmp_path / f"{name}-large.png")
+def test_judge_warns_of_a_copy_that_only_its_encoder_sees(folder, tmp_path, caplog):
+    for name, (red, green, blue) in {"red": RED, "blue": BLUE}.items():
+        Image.new("RGB", (32, 32), (red, green, blue)).save(tmp_path / f"{name}.png")
+        Image.new("RGB", (32, 32), (red, green + 1, blue)).save(tmp_path / f"{name}-copy.png")
     ReferenceSimilarityReward(tmp_path, folder / "dino", split="held-out")
-    assert "-large.png" in caplog.text
+    assert "-copy.png" in caplog.text
 
 
 def test_style_needs_dinov2(folder):

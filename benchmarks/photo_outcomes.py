@@ -13,7 +13,8 @@ from pydantic import BaseModel
 OUTCOME_FILE = "outcome.json"  # in the folder of a run
 CURRENT = "current"
 COLUMNS = ["class", "run", "seed", "images", "CPU min", "score", "SigLIP", "ViT", "RGB", "contrast", "diversity"]
-COLUMNS += ["verdict", "time to the older score"]
+COLUMNS += ["verdict"]
+VERSION_COLUMN = "time to the older score"
 BEST_OF = 8
 OWN_COLUMNS = ["class", "run", "seed", "images", "SigLIP", "ViT", f"base, best of {BEST_OF}", "layout", "contrast"]
 OWN_COLUMNS += ["own images"]
@@ -100,7 +101,6 @@ def format_rows(outcomes: Sequence[Outcome]) -> list[list[str]]:
                 f"{outcome.contrast_ratio:.0%}",
                 f"{outcome.diversity_ratio:.0%}",
                 f"`{outcome.verdict}`",
-                format_time_ratio(outcome, outcomes),
             ]
         )
     return rows

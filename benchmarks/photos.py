@@ -39,7 +39,18 @@ from raftdiff.workflows.report import rewrite_report
 
 from . import held_out_gain, timed_run
 from .common import apply_assignments, build_parser, print_table
-from .photo_outcomes import COLUMNS, CURRENT, OUTCOME_FILE, OWN_COLUMNS, Outcome, format_own_rows, format_rows, plot
+from .photo_outcomes import (
+    COLUMNS,
+    CURRENT,
+    OUTCOME_FILE,
+    OWN_COLUMNS,
+    VERSION_COLUMN,
+    Outcome,
+    format_own_rows,
+    format_rows,
+    format_time_ratio,
+    plot,
+)
 from .photo_pool import Classified, compare_with_own_images, load_pool
 from .time_to_gain import OLD_COMMITS, REPOSITORY, install_old_version, read_settings
 
@@ -171,7 +182,8 @@ def main() -> None:
     versions = [CURRENT, args.against] if args.against else [CURRENT]
     runs = product(args.classes, args.methods, args.seeds, versions)
     outcomes = [measure(version, method, class_name, seed, args) for class_name, method, seed, version in runs]
-    print_table("\nThe base model and the last round, on 32 held-out seeds", COLUMNS, format_rows(outcomes))
+    rows = [[*row, format_time_ratio(one, outcomes)] for row, one in zip(format_rows(outcomes), outcomes, strict=True)]
+    print_table("\nThe base model and the last round, on 32 held-out seeds", [*COLUMNS, VERSION_COLUMN], rows)
     title = "\nThe run's images of its class, relative to the base model's own"
     print_table(title, OWN_COLUMNS, format_own_rows(outcomes))
     plot(outcomes, output / "curves.png")

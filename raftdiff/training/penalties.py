@@ -23,7 +23,8 @@ from raftdiff.config.recipes import KL_WEIGHT
 from raftdiff.core.types import Group, ScoredSample
 from raftdiff.functional.selection import reward_key
 
-DEFAULT_DRIFT_LIMIT = 1.0  # of the total drift, at the default `kl_weight`
+# Of the total drift, at the default `kl_weight`. The noise of the steps adds up to it despite the penalty.
+DEFAULT_DRIFT_LIMIT = 0.5
 MAX_DRIFT_LIMIT = 4.0  # without a penalty
 MULTIPLIER_RATE = 1.0  # the growth of a multiplier in a round in which its reward is one std below the base model's
 MAX_MULTIPLIER = 2.0

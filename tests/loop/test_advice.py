@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
+from functools import reduce
+from operator import getitem
 from typing import Any
 
 import pytest
@@ -33,9 +35,8 @@ def follow(config: RunConfig, advice: str, name: str = "advised") -> RunConfig:
     assert settings
     values = config.model_dump(mode="json") | {"name": name}
     for key, text in settings:
-        section, _, field = key.rpartition(".")
-        parent = values[section] if section else values
-        parent[field] = yaml.safe_load(text)
+        *sections, field = key.split(".")
+        reduce(getitem, sections, values)[field] = yaml.safe_load(text)
     return RunConfig.model_validate(values)
 
 

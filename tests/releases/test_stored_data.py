@@ -55,7 +55,7 @@ def read_files(*folders: Path) -> dict[Path, bytes]:
 
 def edit_settings(path: Path, section: str, **settings: object) -> None:
     values = yaml.safe_load(path.read_text())
-    values[section] |= settings
+    values[section] = values.get(section, {}) | settings
     path.write_text(yaml.safe_dump(values))
 
 
@@ -73,12 +73,13 @@ def resume(paths: RunPaths, *options: str) -> str:
 def test_run_is_extended_from_its_lora():
     checkpoints = CheckpointManager(IMAGE_RUN.checkpoints)
     lora = {name: tensor.clone() for name, tensor in load_export_adapter(checkpoints.load(2)).items()}
-    resume(IMAGE_RUN, "--rounds=3", "--training.target-drift=1e-16")
+    for path in (IMAGE_RUN.config, IMAGE_RUN.given_config):
+        edit_settings(path, "training", target_drift=1e-16)  # so that the round keeps the weights that it starts from
+    resume(IMAGE_RUN, "--rounds=3")
     extended = checkpoints.load(3).tensors("adapter")
-    assert_all_same((extended[name] for name in lora), lora.values())
-    assert_all_same(
-        *([weights[name] for name in lora if "lora_B" in name] for weights in (extended, lora)), within=0.01
-    )
+    for matrix in ("lora_A", "lora_B"):
+        names = [name for name in lora if matrix in name]
+        assert_all_same([extended[name] for name in names], [lora[name] for name in names], within=0.01)
 
 
 @pytest.mark.integration

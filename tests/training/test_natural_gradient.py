@@ -17,6 +17,7 @@ from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Example
 from raftdiff.training.natural_gradient import INITIAL_LENGTH, choose_length
+from raftdiff.training.penalties import DEFAULT_DRIFT_LIMIT
 from support.algorithms import make_learner
 from support.tiny_runs import make_pipeline_run, make_three_weights_run, make_tiny_config
 
@@ -88,7 +89,7 @@ def test_round_of_few_pairs_has_a_lower_target(tmp_path):
 @pytest.mark.parametrize("precision", ["fp32", "bf16"])
 def test_total_drift_stops_at_the_limit_of_the_kl_weight(tmp_path, precision):
     limit = 2 * TARGET
-    algorithm = {"options": {"baseline": True, "kl_weight": KL_WEIGHT / limit}}
+    algorithm = {"options": {"baseline": True, "kl_weight": KL_WEIGHT * DEFAULT_DRIFT_LIMIT / limit}}
     learner, pairs = start(configure(tmp_path, algorithm, precision=precision))
     totals = [learner.train(pairs[:16], round=round)["total_drift"] for round in (1, 2, 3, 4)]
     assert max(totals) <= limit
@@ -100,7 +101,7 @@ def test_limit_shrinks_towards_the_initial_lora(tmp_path):
     first, pairs = start(configure(tmp_path, target_drift=25 * TARGET))
     first.train(pairs[:16], round=1)
     first.policy.export(tmp_path / "first")
-    algorithm = {"options": {"baseline": True, "kl_weight": KL_WEIGHT / (TARGET / 100)}}
+    algorithm = {"options": {"baseline": True, "kl_weight": KL_WEIGHT * DEFAULT_DRIFT_LIMIT / (TARGET / 100)}}
     config = configure(tmp_path, algorithm)
     learner, pairs = start(config.model_copy(update={"adapter": AdapterConfig(init_from=str(tmp_path / "first"))}))
     initial = flatten_b(learner)

@@ -67,7 +67,7 @@ def test_lone_samples_are_compared_across_prompts():
     assert list_penalties(penalize_log_ratios(groups, 1.0, total_drift=1.0)) == pytest.approx([-1, 1])
 
 
-@pytest.mark.parametrize(("factor", "limit"), [(1, 1), (2, 0.5), (0.5, 2), (0.01, 4), (0, 4)])
+@pytest.mark.parametrize(("factor", "limit"), [(1, 0.5), (2, 0.25), (0.5, 1), (0.01, 4), (0, 4)])
 def test_limit_follows_the_kl_weight(factor, limit):
     assert compute_drift_limit(factor * KL_WEIGHT) == pytest.approx(limit)
 

@@ -1,9 +1,9 @@
-"""Write the table of the photos in docs/results.md from docs/results/photos.json.
+"""Write the tables of the photos in docs/results.md from docs/results/photos.json.
 
     python -m tools.docs.make_photo_table [runs/benchmarks]
 
-With the `--output` of `benchmarks.photos`, it first takes the runs that have finished there, and draws the plot of
-docs/recipe.md. `make docs-check` fails while the table is not what this writes.
+With the `--output` of `benchmarks.photos`, it first takes the runs that have finished there.
+`make docs-check` fails while the tables are not what this writes.
 """
 
 from __future__ import annotations
@@ -14,21 +14,28 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from benchmarks.photo_outcomes import COLUMNS, OUTCOME_FILE, Outcome, format_rows, plot
+from benchmarks.photo_outcomes import COLUMNS, CURRENT, OUTCOME_FILE, OWN_COLUMNS, Outcome, format_own_rows, format_rows
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = DOCS / "results.md"
 RESULTS = DOCS / "results" / "photos.json"
-TABLE_REGION = re.compile(r"(?s)(?<=<!-- photos -->\n).*?(?=<!-- end -->)")
-PLOTTED_METHODS = ("raft", "random")
+TABLE_REGION = re.compile(r"(?s)(<!-- photos: (?P<version>.*?) -->\n).*?(?=<!-- end -->)")
 OUTCOMES = TypeAdapter(list[Outcome])
 
 
 def page() -> str:
-    """Return the page with a new table between the lines `<!-- photos -->` and `<!-- end -->`."""
-    rows = format_rows(OUTCOMES.validate_json(RESULTS.read_bytes()))
-    table = "\n".join(f"| {' | '.join(row)} |" for row in (COLUMNS, ["---"] * len(COLUMNS), *rows))
-    return TABLE_REGION.sub(f"\n{table}\n\n", PAGE.read_text(encoding="utf-8"), count=1)
+    """Return the page with new tables between the lines `<!-- photos: VERSION -->` and `<!-- end -->`."""
+    outcomes = OUTCOMES.validate_json(RESULTS.read_bytes())
+
+    def fill(region: re.Match[str]) -> str:
+        columns, format_table = (
+            (OWN_COLUMNS, format_own_rows) if region["version"] == CURRENT else (COLUMNS, format_rows)
+        )
+        rows = format_table([outcome for outcome in outcomes if outcome.version == region["version"]])
+        table = "\n".join(f"| {' | '.join(row)} |" for row in (columns, ["---"] * len(columns), *rows))
+        return f"{region[1]}\n{table}\n\n"
+
+    return TABLE_REGION.sub(fill, PAGE.read_text(encoding="utf-8"))
 
 
 def take_runs(output: Path) -> None:
@@ -39,7 +46,6 @@ def take_runs(output: Path) -> None:
     outcomes = [by_key[key] for key in sorted(by_key)]
     lines = ",\n".join(outcome.model_dump_json() for outcome in outcomes)
     RESULTS.write_text(f"[\n{lines}\n]\n", encoding="utf-8")
-    plot([outcome for outcome in outcomes if outcome.method in PLOTTED_METHODS], DOCS / "images" / "photos-curves.png")
 
 
 if __name__ == "__main__":

@@ -25,9 +25,9 @@ def page() -> str:
     results = json.loads(RESULTS.read_bytes())
 
     def fill(region: re.Match[str]) -> str:
-        rows = [COLUMNS, ["---"] * len(COLUMNS)]
-        for case in region["cases"].split("; "):
-            rows += [[row.get(column, "") for column in COLUMNS] for row in results if row["case"] == case]
+        shown = [row for case in region["cases"].split("; ") for row in results if row["case"] == case]
+        columns = [column for column in COLUMNS if any(row.get(column) for row in shown)]
+        rows = [columns, ["---"] * len(columns), *([row.get(column, "") for column in columns] for row in shown)]
         table = "\n".join(f"| {' | '.join(row)} |" for row in rows)
         return f"{region[1]}\n{table}\n\n"
 

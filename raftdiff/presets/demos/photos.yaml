@@ -2,14 +2,14 @@
 name: photos
 budget: null
 base:
-  rounds: 6
+  rounds: 8
   model: {path: google/ddpm-cifar10-32, scheduler: DPMSolverMultistepScheduler}
   prompts: {source: [a photo of a car]}
   rewards:
     - {name: clip, label: siglip, options: {model: google/siglip-base-patch16-224}}
   sampling: {samples_per_prompt: 32, batch_size: 8, num_inference_steps: 10}
   evaluation:
-    every: 6
+    every: 8
     seeds_per_prompt: 32
     held_out_rewards:
       - name: zero-shot

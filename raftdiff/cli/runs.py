@@ -29,13 +29,13 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.planning.memory import fit_memory
 from raftdiff.reporting.display import TerminalDisplay
 from raftdiff.reporting.model_card import MODEL_CARD_FILE
+from raftdiff.reporting.result import Result
 from raftdiff.reporting.tables import build_results_table
 from raftdiff.runtime.processes.distributed import check_shared_folder, detect_lost_peers
 from raftdiff.runtime.processes.programs import get_rank
 from raftdiff.runtime.processes.terminal import Console
 from raftdiff.storage.object_store import download_path
 from raftdiff.storage.remote_copy import fetch_run
-from raftdiff.verdict.verdict import compute_run_verdict
 from raftdiff.workflows.compare import compare_methods
 from raftdiff.workflows.evaluate import evaluate_lora
 from raftdiff.workflows.runs import resolve_run_folder
@@ -104,7 +104,7 @@ def _run_public_demo(args: Namespace, console: Console) -> None:
         base_scores = run.base.per_sample.get(name, ())
         if name in run.last.judges and {*scores, *base_scores} <= {0, 1}:
             console.print(f"{name}: {sum(base_scores):.0f} of {len(scores)} images before, {sum(scores):.0f} after")
-    console.print(compute_run_verdict(run.config, run.reports).message)
+    console.print(str(Result.from_reports(run.config, run.reports).verdict), soft_wrap=True)
     console.print(f"LoRA    {run.config.paths.lora}; its {MODEL_CARD_FILE} shows how to load it", soft_wrap=True)
 
 
@@ -182,11 +182,5 @@ def evaluate(args: Namespace, console: Console) -> None:
     console.print(f"{name} at strength {args.strength:g} on {config.model.path}", soft_wrap=True)
     console.print(format_generation_settings(config), soft_wrap=True)
     console.print(build_results_table(result.base, result.aligned, config.trained_rewards, config.penalties))
-    if result.overlap_warning:
-        console.print(result.overlap_warning)
-    console.print(result.verdict.summary)
-    console.print(result.verdict.message)
-    if result.report_path:
-        if result.verdict.advice:
-            console.print(result.verdict.advice)
-        console.print(f"report  {result.report_path}", soft_wrap=True)
+    for line in result.list_closing_lines():
+        console.print(line, soft_wrap=True)

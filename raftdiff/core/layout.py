@@ -51,6 +51,11 @@ class RunPaths:
         return self.folder / "metrics.jsonl"
 
     @property
+    def result(self) -> Path:
+        """What the result of the run needs besides its metrics, such as the cautions of its verdict."""
+        return self.folder / "result.json"
+
+    @property
     def report(self) -> Path:
         """The report, with its images inside."""
         return self.folder / "report.html"
@@ -220,7 +225,7 @@ class RunPaths:
         """The files."""
         settings = [self.config, self.given_config]
         records = [self.fingerprints, self.working_directory, self.user_objects, self.upload_record]
-        return [*settings, self.metrics, self.report, self.preview_image, self.comfyui_lora, *records]
+        return [*settings, self.metrics, self.result, self.report, self.preview_image, self.comfyui_lora, *records]
 
     @property
     def folders(self) -> list[Path]:

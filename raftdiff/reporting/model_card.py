@@ -28,12 +28,10 @@ from .images import find_preview_sample, make_pair_grid, make_thumbnail, pair_sa
 from .pages import TEMPLATES, create_environment
 from .result import Result
 from .tables import group_by_guidance
-from .usage import get_public_name, is_hub_id
+from .usage import PATH_PLACEHOLDER, get_public_name, is_hub_id
 
 MODEL_CARD_FILE = "README.md"
 PREVIEW_FILE = "before-after.webp"
-PATH_PLACEHOLDER = "folder-or-repository"  # placeholder for the location of the LoRA
-VERDICT_PREFIX = "- **Result:** "
 MAX_PAIRS = 8  # prompts in the image
 THUMBNAIL_SIZE = (256, 256)  # as ModelSpec recommends
 TASKS = {"image": ("diffusers", "text-to-image"), "text": ("peft", "text-generation")}
@@ -117,39 +115,31 @@ def write_model_card(
         after: those of the aligned model.
         difference: how the reloaded model differs from the trained one, if verification failed.
     """
-    config = result.config
     pairs = pair_samples(before, after, MAX_PAIRS)
     image_pairs = [(base, aligned) for base, aligned in pairs if base.image is not None and not _has_input_images(base)]
     if image_pairs:
         make_pair_grid(image_pairs).save(folder / PREVIEW_FILE, "webp", quality=90)
+    text = format_model_card(result, has_preview=bool(image_pairs), difference=difference)
+    (folder / MODEL_CARD_FILE).write_text(text, encoding="utf-8")
 
+
+def format_model_card(result: Result, *, has_preview: bool, difference: str | None) -> str:
+    """Return the text of README.md. It leaves out the verdict's advice, whose commands have local paths."""
+    config = result.config
     reward_names = [reward.reported_name for reward in (*config.rewards, *config.evaluation.held_out_rewards)]
-    text = _load_template().render(
+    return _load_template().render(
         front_matter=_build_front_matter(config),
         config=config,
         on_hub=is_hub_id(config.model.path),
         result=result,
-        verdict_line=_format_verdict(result),
         is_offline=result.is_offline,
         trained=[(reward.reported_name, reward.weight) for reward in config.rewards if reward.weight],
         measured=[name for name in reward_names if name not in config.trained_rewards],
         tables=group_by_guidance(result.rows),
-        preview_file=PREVIEW_FILE if image_pairs else None,
+        preview_file=PREVIEW_FILE if has_preview else None,
         load_snippet=_format_load_snippet(result),
         difference=difference,
-        version=__version__,
     )
-    (folder / MODEL_CARD_FILE).write_text(text, encoding="utf-8")
-
-
-def replace_verdict(card: str, result: Result) -> str:
-    """Return the text of a model card with the verdict of `result` in place of its own."""
-    lines = [_format_verdict(result) if line.startswith(VERDICT_PREFIX) else line for line in card.split("\n")]
-    return "\n".join(lines)
-
-
-def _format_verdict(result: Result) -> str:
-    return VERDICT_PREFIX + escape_markdown(f"{result.verdict.summary} {result.verdict.message}")
 
 
 def _has_input_images(sample: Sample) -> bool:

@@ -11,6 +11,7 @@ import jinja2
 from raftdiff.core.types import Interval
 
 from .formatting import MISSING_VALUE, format_bytes, format_duration, format_number
+from .glossary import EXPLANATIONS
 
 TEMPLATES = Path(__file__).parent / "templates"
 
@@ -30,6 +31,7 @@ def create_environment(folder: Path) -> jinja2.Environment:
         trim_blocks=True,
         lstrip_blocks=True,
     )
+    environment.globals["explanations"] = EXPLANATIONS
     environment.filters["duration"] = format_duration
     environment.filters["bytes"] = format_bytes
     environment.filters["forest"] = _scale_interval

@@ -28,10 +28,10 @@ from .images import SampleView, embed_image, make_thumbnail, pair_samples, view_
 from .pages import render_page
 from .previews import write_preview_image
 from .result import Result
-from .tables import build_metric_rows, count_rounds_per_row, group_by_guidance
+from .tables import build_metric_rows, count_rounds_per_row, split_tables
 
 MAX_PAIRS = 24  # prompts shown before and after
-NUM_FIRST_PAIRS = 2  # of these, shown large at the top. With more, a phone would not show the verdict below them
+NUM_FIRST_PAIRS = 2  # of these, shown large at the top. With more, they would fill several screens of a phone
 MAX_NEAREST = 128  # samples shown beside their nearest example
 NUM_EXTREMES = 6  # best samples, and worst samples; one row of the page
 TREND_PATIENCE = 3  # evaluations without a rise, after which a reward is said to stall
@@ -55,7 +55,6 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
     """
     config = result.config
     reports = result.reports
-    rows = result.rows
     costs = sum_stage_costs(reports)
     pair_views = _view_pairs(pair_samples(before, after, MAX_PAIRS))
     match_store = MatchStore(result.folder)
@@ -65,8 +64,7 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
         "report.html.jinja",
         title=config.name,
         result=result,
-        headline=rows[0] if rows else None,
-        tables=group_by_guidance(rows),
+        tables=split_tables(result.rows),
         first_pairs=pair_views[:NUM_FIRST_PAIRS],
         more_pairs=pair_views[NUM_FIRST_PAIRS:],
         previews=previews,
@@ -102,7 +100,6 @@ def write_evaluation_report(
     title: str,
     lora: str,
     folder: Path,
-    warnings: Sequence[str] = (),
 ) -> None:
     """Write the report of a LoRA that is evaluated without a run.
 
@@ -114,7 +111,6 @@ def write_evaluation_report(
         title: the name of the LoRA.
         lora: its path and strength.
         folder: the folder in which the final evaluation has stored its samples.
-        warnings: cautions to show below the verdict.
 
     Raises:
         StorageError: the file cannot be written.
@@ -139,10 +135,8 @@ def write_evaluation_report(
         lora=lora,
         model=mask_passwords(config.model.path),
         verdict=verdict,
-        warnings=warnings,
         seeds_per_prompt=pair.seeds_per_prompt,
-        tables=group_by_guidance(build_metric_rows(pair.base, pair.aligned, config.trained_rewards, config.penalties)),
-        metrics=pair.base[0].metrics,
+        tables=split_tables(build_metric_rows(pair.base, pair.aligned, config.trained_rewards, config.penalties)),
         combine=config.combine_method,
         first_pairs=pair_views[:NUM_FIRST_PAIRS],
         more_pairs=pair_views[NUM_FIRST_PAIRS:],

@@ -26,14 +26,16 @@ from raftdiff.verdict.history import History
 from raftdiff.verdict.verdict import Verdict, collect_evidence, compute_run_verdict
 from raftdiff.verdict.wording import describe_other_prompts
 
+from .cautions import add_cautions
 from .charts import build_held_out_curves, draw_chart
 from .formatting import format_interval
 from .images import make_pair_grid, pair_samples, view_pair
 from .pages import render_page
 from .previews import Previews, read_previews
+from .run_record import RunRecord, read_run_record
 from .sidecars import list_sidecars
 from .tables import MetricRow, build_metric_rows
-from .usage import describe_requirements, describe_usage
+from .usage import PATH_PLACEHOLDER, describe_requirements, describe_usage
 
 if TYPE_CHECKING:
     import pandas
@@ -78,19 +80,32 @@ class Result:
 
     @classmethod
     def from_reports(cls, config: RunConfig, reports: Sequence[RoundReport]) -> Result:
-        """Diagnose a run and choose the round to export.
+        """Read the result of a run. The terminal, the report, the model card and the app only format it.
 
         Args:
             config: the settings of the run.
             reports: the reports of the base model and of all finished rounds.
 
         Returns:
-            The result, without `load_snippet`, `overlap_warning`, `checks` and `notes`.
+            The result, without `notes` and `pipeline`.
         """
-        verdict = compute_run_verdict(config, reports, read_blind_test(config.paths))
-        final = collect_evidence(config, reports)
-        comfyui_path = find_comfyui_lora(config.folder, verdict.round)
-        return cls(config=config, reports=tuple(reports), verdict=verdict, final=final, comfyui_path=comfyui_path)
+        record = read_run_record(config.paths) or RunRecord(load_snippet="")
+        verdict = add_cautions(
+            compute_run_verdict(config, reports, read_blind_test(config.paths)),
+            checks=record.checks,
+            overlap_warning=record.overlap_warning,
+            matches=MatchStore(config.folder),
+        )
+        return cls(
+            config=config,
+            reports=tuple(reports),
+            verdict=verdict,
+            final=collect_evidence(config, reports),
+            comfyui_path=find_comfyui_lora(config.folder, verdict.round),
+            load_snippet=record.load_snippet.replace(PATH_PLACEHOLDER, str(config.paths.lora)),
+            overlap_warning=record.overlap_warning,
+            checks=record.checks,
+        )
 
     @property
     def folder(self) -> Path:
@@ -114,8 +129,13 @@ class Result:
 
     @property
     def usage(self) -> list[str]:
-        """Sentences that say where to copy `comfyui_path`, and which trigger the LoRA needs."""
-        return describe_usage(self.config, self.comfyui_path.name if self.comfyui_path else None)
+        """Sentences that say where to copy `comfyui_path`, and which trigger the LoRA needs.
+
+        They do not ask to copy a LoRA that the verdict advises against.
+        """
+        if self.comfyui_path and self.verdict.may_be_used:
+            return describe_usage(self.config, self.comfyui_path.name)
+        return describe_requirements(self.config, has_file=self.comfyui_path is not None)
 
     @property
     def base(self) -> tuple[Evaluation, ...]:
@@ -164,21 +184,8 @@ class Result:
 
     @property
     def warnings(self) -> list[str]:
-        """Cautions: evaluation prompts that were trained on, near copies of examples, and checks that did not pass."""
-        warnings = [self.overlap_warning, self._describe_near_copies(), *(check.warning for check in self.checks)]
-        return [warning for warning in warnings if warning]
-
-    def _describe_near_copies(self) -> str | None:
-        store = MatchStore(self.folder)
-        matches = store.read_matches(self.exported.round).values()
-        num_copies = sum(match.is_near_copy for match in matches)
-        if not num_copies:
-            return None
-        num_base_copies = sum(match.is_near_copy for match in store.read_matches(0).values())
-        return (
-            f"{num_copies} of the {len(matches)} evaluation images may be near copies of an example (base model: "
-            f"{num_base_copies}). The report shows them. If they are copies, add examples or train for fewer rounds."
-        )
+        """The cautions of the verdict."""
+        return list(self.verdict.cautions)
 
     @property
     def evaluated(self) -> int:
@@ -275,8 +282,8 @@ class Result:
         return read_previews(self.config.paths, self.reports, self.exported.round)
 
     def list_closing_lines(self) -> list[str]:
-        """Return the lines that end a run: the verdict, its advice and warnings, and the paths of LoRA and report."""
-        lines = [self.verdict.summary, self.verdict.advice, *self.warnings]
+        """Return the lines that end a run: the verdict, and the paths of LoRA and report."""
+        lines = self.verdict.lines
         if self.comfyui_path:
             lines.append(f"LoRA    {self.comfyui_path} (for ComfyUI; diffusers loads {self.lora_path.name}/ beside it)")
         else:
@@ -300,7 +307,6 @@ class Result:
             "result.html.jinja",
             title=self.config.name,
             verdict=self.verdict,
-            warnings=self.warnings,
             notes=self.notes,
             usage=self.usage,
             round=self.exported.round,

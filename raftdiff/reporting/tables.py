@@ -6,7 +6,7 @@ import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from itertools import groupby
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from raftdiff.core.types import Evaluation, Interval, Modality
 from raftdiff.runtime.processes.terminal import Table, to_literal_text
@@ -101,6 +101,21 @@ def classify_gain(
 def group_by_guidance(rows: Sequence[MetricRow]) -> list[tuple[str, list[MetricRow]]]:
     """Split a table into the label and the rows of each guidance scale."""
     return [(guidance, list(group)) for guidance, group in groupby(rows, lambda row: row.guidance)]
+
+
+class ReportTables(NamedTuple):
+    """The rows of a report: those at its top, and those that stand further down."""
+
+    main: list[MetricRow]
+    """The rewards and the diversity, at the first guidance scale."""
+    details: list[MetricRow]
+    """The other statistics, and all other guidance scales."""
+
+
+def split_tables(rows: Sequence[MetricRow]) -> ReportTables:
+    """Split rows into those that tell whether a model is better, and the rest."""
+    main = [row for row in rows if row.guidance == rows[0].guidance and (row.role or row.metric == "diversity")]
+    return ReportTables(main, [row for row in rows if row not in main])
 
 
 def format_guidance(scale: float, modality: Modality = "image") -> str:

@@ -7,6 +7,8 @@ from pathlib import Path, PureWindowsPath
 
 from raftdiff.config.schema import RunConfig
 
+PATH_PLACEHOLDER = "folder-or-repository"  # placeholder for the location of the LoRA
+
 
 def is_hub_id(path: str) -> bool:
     """Return True if the path of a model or LoRA names a repository of the Hugging Face Hub."""
@@ -24,18 +26,17 @@ def get_public_name(path: str) -> str:
     return PureWindowsPath(path.partition("?")[0]).name  # it takes both kinds of slashes
 
 
-def describe_usage(config: RunConfig, file_name: str | None) -> list[str]:
+def describe_usage(config: RunConfig, file_name: str) -> list[str]:
     """Say where to copy the file of a run, and what else it needs to give the images of the report.
 
     Args:
         config: the settings of the run.
-        file_name: the name of its file for ComfyUI, or None if it has none.
+        file_name: the name of its file for ComfyUI.
 
     Returns:
-        Sentences in plain text. Empty if there is neither a file nor a trigger.
+        Sentences in plain text.
     """
-    requirements = describe_requirements(config, has_file=bool(file_name))
-    return [f"Copy {file_name} to ComfyUI/models/loras.", *requirements] if file_name else requirements
+    return [f"Copy {file_name} to ComfyUI/models/loras.", *describe_requirements(config, has_file=True)]
 
 
 def describe_requirements(config: RunConfig, *, has_file: bool) -> list[str]:

@@ -172,6 +172,15 @@ class CheckpointManager:
                 return checkpoint, skipped
         return None, skipped
 
+    def read_latest_meta(self) -> JsonObject:
+        """Return the `meta` of the latest checkpoint, without verifying its files. Empty if there is none.
+
+        Raises:
+            OSError: its manifest is corrupt.
+        """
+        saved = self._list_saved()
+        return read_meta(self.path(*saved[-1])) if saved else {}
+
     def load_provisional(self) -> Checkpoint | None:
         """Load the latest checkpoint if it is provisional and matches its manifest. Others are not read in full."""
         for round, step in self._list_saved()[-1:]:

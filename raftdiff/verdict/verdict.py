@@ -102,11 +102,26 @@ class Verdict:
     """The findings, in a few sentences for the user."""
     advice: str = ""
     """What to do about them. Empty if nothing is wrong."""
+    cautions: tuple[str, ...] = ()
+    """Reasons for doubt that the scores do not show, such as evaluation prompts that were also trained on."""
+
+    @property
+    def lines(self) -> list[str]:
+        """The summary, the cautions, the findings and the advice, as the terminal and `print` show them."""
+        return [line for line in (self.summary, *self.cautions, self.message, self.advice) if line]
+
+    @property
+    def may_be_used(self) -> bool:
+        """Whether the model is recommended, or left to the user's judgment. Only then is its usage explained."""
+        return self.kind in ("healthy", "inconclusive")
 
     @property
     def alarm(self) -> bool:
         """Whether the model is broken, collapsed or over-optimized."""
         return self.kind in ("broken", "collapsed", "over-optimized")
+
+    def __str__(self) -> str:
+        return "\n".join(self.lines)
 
 
 class Finding(NamedTuple):

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import BlindTest
-from raftdiff.reporting.model_card import MODEL_CARD_FILE, replace_verdict
+from raftdiff.reporting.model_card import MODEL_CARD_FILE, PREVIEW_FILE, format_model_card
 from raftdiff.storage.blind_votes import read_blind_test, write_blind_test
-from raftdiff.storage.files import read_file
 from raftdiff.storage.lock import RunLock, is_locked
 from raftdiff.storage.manifests import read_meta, replace_published_file
 
@@ -18,7 +17,7 @@ def record_blind_test(paths: RunPaths, test: BlindTest | None) -> None:
 
     Raises:
         RaftdiffError: the run cannot be read or written.
-        OSError: its model card or manifest cannot be read.
+        OSError: the manifest of its LoRA cannot be read.
     """
     previous = read_blind_test(paths)
     if test == previous:
@@ -30,6 +29,8 @@ def record_blind_test(paths: RunPaths, test: BlindTest | None) -> None:
         return
     with RunLock(paths.folder):
         result = rewrite_report(paths.folder)
-        if result.verdict.round == read_meta(paths.lora)["round"]:
-            card = read_file(paths.lora / MODEL_CARD_FILE).decode(errors="replace")
-            replace_published_file(paths.lora, MODEL_CARD_FILE, replace_verdict(card, result).encode())
+        meta = read_meta(paths.lora)
+        if result.verdict.round == meta["round"]:
+            has_preview = (paths.lora / PREVIEW_FILE).exists()
+            card = format_model_card(result, has_preview=has_preview, difference=meta.get("check"))
+            replace_published_file(paths.lora, MODEL_CARD_FILE, card.encode())

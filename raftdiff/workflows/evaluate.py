@@ -28,6 +28,8 @@ from raftdiff.loop.folder.checkpointing import load_export_adapter
 from raftdiff.loop.folder.fingerprints import check_same_examples, check_same_initial_lora
 from raftdiff.loop.folder.initial_lora import restore_initial_lora
 from raftdiff.loop.run import Run
+from raftdiff.reporting.cautions import add_cautions
+from raftdiff.reporting.run_record import read_run_record
 from raftdiff.runtime import _compat
 from raftdiff.runtime.devices.torch_state import default_torch_state
 from raftdiff.runtime.network.hub_kernels import block_hub_kernels
@@ -36,6 +38,7 @@ from raftdiff.storage.blind_votes import read_blind_test
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.manifests import is_intact
 from raftdiff.storage.metrics import is_finished, read_finished_reports
+from raftdiff.storage.reference_matches import MatchStore
 from raftdiff.verdict.choice import correct_for_choice
 from raftdiff.verdict.history import History
 from raftdiff.verdict.verdict import Verdict, judge_model
@@ -54,9 +57,9 @@ Sections = dict[str, dict[str, Any]]
 """Settings by section and name."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True, repr=False)
 class LoraEvaluation:
-    """The evaluations of a LoRA and its base model on the same prompts and seeds."""
+    """The evaluations of a LoRA and its base model on the same prompts and seeds. Printed, it is the verdict."""
 
     config: RunConfig
     """The settings that were used."""
@@ -72,6 +75,16 @@ class LoraEvaluation:
     """A warning if the run was trained on some of the prompts."""
     report_path: Path | None = None
     """The report with pairs of samples. It is written only for a `reward` of the caller's: a run has its own."""
+
+    def list_closing_lines(self) -> list[str]:
+        """Return the lines that end `raftdiff evaluate`: the verdict, and the path of the report."""
+        lines = self.verdict.lines
+        if self.report_path:
+            lines.append(f"report  {self.report_path}")
+        return lines
+
+    def __repr__(self) -> str:
+        return "\n".join(self.list_closing_lines())
 
 
 @block_hub_kernels()
@@ -361,12 +374,20 @@ def _evaluate_run(
     changes = (prompts, overrides["evaluation"]["guidance_scales"], *overrides["sampling"].values())
     is_as_voted = strength == 1 and not saved.is_other_model and all(value is None for value in changes)
     blind_test = read_blind_test(saved.config.paths) if is_as_voted else None
+    record = read_run_record(saved.config.paths)
+    loaded_run.checks.extend(record.checks if record else ())
+    verdict = add_cautions(
+        judge_model(replace(history, config=config), final, blind_test),
+        checks=loaded_run.checks,
+        overlap_warning=loaded_run.overlap_warning,
+        matches=MatchStore(saved.config.folder) if is_as_voted else None,
+    )
     return LoraEvaluation(
         config=config,
         round=round,
         base=final["held-out"].base,
         aligned=final["held-out"].aligned,
-        verdict=judge_model(replace(history, config=config), final, blind_test),
+        verdict=verdict,
         overlap_warning=loaded_run.overlap_warning,
     )
 

@@ -32,6 +32,7 @@ from raftdiff.data.prompts import PromptSource
 from raftdiff.loop.evaluation.final_evaluation import FinalEvaluation
 from raftdiff.loop.evaluation.references import set_reward_baselines
 from raftdiff.loop.trial import check_rewards_score_alone
+from raftdiff.reporting.cautions import add_cautions
 from raftdiff.reporting.report import write_evaluation_report
 from raftdiff.reward_models.requirements import (
     check_any_prompt_has_reward,
@@ -163,18 +164,10 @@ def evaluate_any_lora(
         )
         final = dict(evaluation.take_remaining_looks({}))
         pair = final["held-out"]
-        verdict = judge_model(History.from_pair(config, pair), final)
+        verdict = add_cautions(judge_model(History.from_pair(config, pair), final), checks=checks)
         if accelerator.is_main_process:
-            warnings = [check.warning for check in checks if check.warning]
             write_evaluation_report(
-                report_path,
-                config,
-                pair,
-                verdict,
-                title=lora.name,
-                lora=lora.description,
-                folder=folder,
-                warnings=warnings,
+                report_path, config, pair, verdict, title=lora.name, lora=lora.description, folder=folder
             )
     return config, pair, verdict, report_path
 

@@ -29,7 +29,6 @@ from raftdiff.core.policy import LoraFormat
 from raftdiff.core.types import Sample
 from raftdiff.reporting.model_card import (
     MODEL_CARD_FILE,
-    PATH_PLACEHOLDER,
     PREVIEW_FILE,
     build_modelspec,
     build_provenance,
@@ -37,7 +36,7 @@ from raftdiff.reporting.model_card import (
     format_skipped_layers,
 )
 from raftdiff.reporting.sidecars import write_sidecars
-from raftdiff.reporting.usage import get_public_name
+from raftdiff.reporting.usage import PATH_PLACEHOLDER, get_public_name
 from raftdiff.runtime.devices.memory import list_modules
 from raftdiff.runtime.devices.precision import DTYPES
 from raftdiff.runtime.devices.torch_state import default_torch_state

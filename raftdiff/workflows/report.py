@@ -5,10 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from raftdiff.loop.folder.report import write_run_report
-from raftdiff.reporting.model_card import PATH_PLACEHOLDER
 from raftdiff.reporting.result import Result
-from raftdiff.runtime.checks import read_checks
-from raftdiff.storage.checkpoints import CheckpointManager
+from raftdiff.reporting.run_record import read_run_record
 from raftdiff.storage.metrics import read_finished_reports
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
 
@@ -38,15 +36,11 @@ def rewrite_report(run: RunLike) -> Result:
     """
     config = resolve_run_config(run)
     result = Result.from_reports(config, read_finished_reports(config.folder))
-    checkpoint, notes = CheckpointManager(config.paths.checkpoints).load_latest()
-    if checkpoint is not None and "load_snippet" in checkpoint.meta:
-        load_snippet = checkpoint.meta["load_snippet"].replace(PATH_PLACEHOLDER, str(result.lora_path))
-        result = replace(result, load_snippet=load_snippet, overlap_warning=checkpoint.meta["overlap_warning"])
-        result = replace(result, checks=read_checks(checkpoint.meta))
-    else:
+    notes = []
+    if read_run_record(config.paths) is None:
         notes.append(
-            f"no checkpoint in {config.folder} records how to load the adapter, or whether evaluation prompts were "
-            "trained on, so the report shows neither"
+            f"{config.paths.result} is missing or corrupt, so the report shows neither how to load the adapter, nor "
+            "whether evaluation prompts were trained on"
         )
     evaluation_store = open_evaluation_store(config.folder, result.base[0].guidance_scale)
     write_run_report(result, SampleStore(config.folder), evaluation_store, warn=notes.append)

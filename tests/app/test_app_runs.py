@@ -92,7 +92,9 @@ def click(tab: LoraTab, action: str, name: str) -> str:
 def test_page_has_the_verdict_of_the_report(tab):
     run = tab.workspace.runs.open("first")
     assert run.result.verdict.summary in run.paths.report.read_text(encoding="utf-8")
-    assert run.result.verdict.summary in show(tab, "first")
+    assert run.result.verdict.cautions
+    for line in run.result.verdict.lines:
+        assert line in html.unescape(show(tab, "first"))
 
 
 @pytest.fixture

@@ -391,9 +391,10 @@ def test_command_ends_with_the_table_one_verdict_and_two_paths(tmp_path, capsys)
     main(["train", "--preset=demo", f"--output={tmp_path}", "--tracker=none", *options, *evaluation])
     output = capsys.readouterr().out
     *_, table, conclusion = output.split("\n\n")
-    verdict, advice, lora, report = conclusion.splitlines()
+    verdict, findings, advice, lora, report = conclusion.splitlines()
     assert len(table.splitlines()) <= 9
     assert verdict.startswith("There is no reason to use this LoRA")
+    assert findings.startswith("Round 1 is unchanged")
     assert advice.endswith("docs/recipe.md#no-gain.")
     assert lora.startswith(f"LoRA    {tmp_path / 'demo' / 'demo.safetensors'} ")
     assert report == f"report  {tmp_path / 'demo' / 'report.html'}"

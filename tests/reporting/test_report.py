@@ -334,7 +334,7 @@ def test_report_has_all_sections(tmp_path):
     (tmp_path / "samples" / "part-00000.arrow").write_bytes(bytes(3_000_000))
     page = Page(render_report_html(tmp_path))
     assert set(page.values("id")) == {
-        "first-pairs", "comparison", "pairs", "curves", "extremes", "costs", "rounds", "load", "settings",
+        "first-pairs", "comparison", "pairs", "details", "curves", "extremes", "costs", "rounds", "load", "settings",
     }  # fmt: skip
     text = " ".join(page.text.split())
     for expected in (
@@ -390,9 +390,11 @@ def test_multi_reward_section_shows_correlations_and_trends(tmp_path):
     assert f"oracle 100% falls Correlation with <b>size</b>: {MINUS}0.50 <b>size</b> -50% stalls" in text
 
 
-def test_report_opens_with_the_pairs(tmp_path):
-    html = render_report_html(tmp_path)
-    assert html.index('id="first-pairs"') < html.index('<p class="verdict')
+def test_report_opens_with_the_answer_the_pairs_and_one_table(tmp_path):
+    top = render_report_html(tmp_path).partition("</section>")[0]
+    assert top.index('<p class="verdict') < top.index('id="first-pairs"') < top.index("<table>")
+    assert top.count("<table>") == 1
+    assert not re.search("passes|drift|velocity|guidance", Page(top).text, re.IGNORECASE)
 
 
 def test_untrusted_text_is_escaped(tmp_path):

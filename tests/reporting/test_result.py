@@ -64,8 +64,9 @@ def test_result_summary_is_short(result_and_output):
     assert float(re.search(r"reward (\S+) over", lines.pop(1))[1]) == pytest.approx(gain, abs=0.1)
     assert lines == [
         result.verdict.summary,
-        result.verdict.advice,
         result.overlap_warning,
+        result.verdict.message,
+        result.verdict.advice,
         f"LoRA    {result.comfyui_path} (for ComfyUI; diffusers loads lora/ beside it)",
         f"report  {result.report_path}",
     ]

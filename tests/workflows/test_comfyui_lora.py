@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import html
 import json
 import shutil
 from collections.abc import Sequence
@@ -20,7 +21,7 @@ from raftdiff.config.overrides import read_run_config
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.registry import REWARDS
-from raftdiff.core.types import Sample
+from raftdiff.core.types import BlindTest, Sample
 from raftdiff.data.images import to_tensor
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.lora.files import find_lora_file, read_header
@@ -29,6 +30,7 @@ from raftdiff.reporting.result import Result
 from raftdiff.reporting.sidecars import SIGNATURE
 from raftdiff.storage.sample_shards import read_tensors
 from raftdiff.storage.samples import open_evaluation_store
+from raftdiff.workflows.blind_votes import record_blind_test
 from raftdiff.workflows.export import convert_for_comfyui
 from support.cli import run_cli
 from support.tiny_runs import ADAPTER_FILE, RecordingDisplay, make_tiny_config, make_tiny_pipeline
@@ -100,6 +102,27 @@ def test_terminal_report_and_card_name_the_file_and_trigger(renamed):
     assert "renamed.safetensors to ComfyUI/models/loras" in first_screen
     assert "renamed.safetensors to ComfyUI/models/loras" in card
     assert first_screen.count("<img") == 4
+
+
+def test_verdict_and_cautions_are_the_same_everywhere(renamed):
+    terminal = run_cli("resume", renamed.folder).out
+    report = html.unescape(renamed.report.read_text(encoding="utf-8"))
+    card = (renamed.lora / "README.md").read_text(encoding="utf-8").replace("\\", "")
+    result = raftdiff.rewrite_report(renamed.folder)
+    evaluation = repr(raftdiff.evaluate_lora(renamed.folder))
+    [caution] = result.verdict.cautions
+    for text in (terminal, report, card, repr(result), evaluation):
+        for sentence in (result.verdict.summary, caution, result.verdict.message):
+            assert sentence in text
+    assert evaluation == str(result.verdict)
+
+
+def test_lora_that_is_advised_against_is_not_offered(renamed):
+    record_blind_test(renamed, BlindTest(round=1, wins=0, losses=18, outcome="worse"))
+    for file in (renamed.report, renamed.lora / "README.md"):
+        text = file.read_text(encoding="utf-8")
+        assert "Do not use this LoRA" in text
+        assert "ComfyUI" not in text
 
 
 @pytest.mark.parametrize("best_round", [1, 2])

@@ -84,7 +84,7 @@ def test_command_prints_table_and_verdict_and_writes_pairs_with_the_trigger(tmp_
     assert "95% interval" in result.out
     assert "This LoRA is " in result.out
     html = Path("runs/evaluations/ink/report.html").read_text(encoding="utf-8")
-    assert html.index('alt="before: sks') < html.index('alt="after: sks') < html.index('<p class="verdict')
+    assert html.index('<p class="verdict') < html.index('alt="before: sks') < html.index('alt="after: sks')
     assert 'id="other-prompts"' in html
 
 

@@ -30,7 +30,7 @@ from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
 from raftdiff.pipelines.lora.apply import load_lora, remove_policy_lora
 from raftdiff.pipelines.lora.files import read_header
 from raftdiff.pipelines.lora.read import read_lora
-from raftdiff.reporting.model_card import PATH_PLACEHOLDER
+from raftdiff.reporting.usage import PATH_PLACEHOLDER
 from raftdiff.storage.manifests import is_intact, publish_folder, read_meta
 from raftdiff.workflows.export import convert_for_comfyui, export_lora, export_merged, push_to_hub
 from support.families import CALLS, PROMPTS, SEEDS, generate_reference, make_pipeline, perturb_adapter

@@ -42,9 +42,9 @@ def test_report_of_unfinished_run_warns_of_overlapping_prompts(result):
     assert raftdiff.rewrite_report(result.folder).overlap_warning == result.overlap_warning
 
 
-def test_report_without_checkpoint_names_what_it_leaves_out(result):
-    shutil.rmtree(result.folder / "checkpoints")
-    assert "no checkpoint" in run_cli("report", result.folder).out
+def test_report_without_record_names_what_it_leaves_out(result):
+    result.config.paths.result.unlink()
+    assert "result.json is missing" in run_cli("report", result.folder).out
     assert "Load the adapter" not in result.report_path.read_text()
 
 

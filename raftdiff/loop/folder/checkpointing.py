@@ -11,7 +11,8 @@ from raftdiff.config.loading import dump_saved_config, has_earlier_format
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import RoundReport
 from raftdiff.loop.run import Run
-from raftdiff.reporting.model_card import PATH_PLACEHOLDER
+from raftdiff.reporting.run_record import RunRecord, write_run_record
+from raftdiff.reporting.usage import PATH_PLACEHOLDER
 from raftdiff.runtime.processes.sharding import should_shard
 from raftdiff.stages.context import Context
 from raftdiff.storage.checkpoints import Checkpoint
@@ -33,15 +34,13 @@ def save_checkpoint(run: Run, context: Context, round: int, step: int, reports: 
         return
 
     context.check_lock()
+    save_run_record(run)
     meta = {
         "fingerprint": run.policy.fingerprint(),
         "data": run.data_fingerprint,
         "parts": sorted(state),
         "costs": [asdict(cost) for cost in costs],
         "rewards": get_reward_sources(run),
-        # For `rewrite_report`, which has neither the model nor the data. The run folder may have moved by then.
-        "load_snippet": run.load_snippet.replace(str(context.paths.lora), PATH_PLACEHOLDER),
-        "overlap_warning": run.overlap_warning,
         "checks": [asdict(check) for check in run.checks],
         "provisional": context.resume_step is not None,
     }
@@ -54,6 +53,14 @@ def save_checkpoint(run: Run, context: Context, round: int, step: int, reports: 
     }
     keep_step = context.resume_step or 0
     run.checkpoints.save(round, step, state, meta, rounds_to_keep, extra_files, keep_step=keep_step)
+
+
+def save_run_record(run: Run) -> None:
+    """Store what `Result.from_reports` needs besides the metrics. Only the main process may call this."""
+    paths = run.config.paths
+    load_snippet = run.load_snippet.replace(str(paths.lora), PATH_PLACEHOLDER)
+    record = RunRecord(load_snippet=load_snippet, overlap_warning=run.overlap_warning, checks=tuple(run.checks))
+    write_run_record(paths, record)
 
 
 def restore_learner(run: Run, context: Context, checkpoint: Checkpoint) -> None:

@@ -42,7 +42,7 @@ from raftdiff.verdict.evaluation import TRUNCATED, is_truncated
 from raftdiff.verdict.faults import find_fault
 from raftdiff.verdict.history import History
 
-from .checkpointing import load_export_adapter, save_checkpoint
+from .checkpointing import load_export_adapter, save_checkpoint, save_run_record
 from .kept_samples import discard_old_samples, find_first_needed_round
 from .report import write_run_report
 
@@ -173,7 +173,8 @@ def publish_round(run: Run, context: Context, report: RoundReport, earlier: Sequ
         discard_old_samples(run, context, reports, first_round=find_first_needed_round(run, earlier))
         if context.report_budget.is_available:
             with context.report_budget.spend(), _log_write_errors("the report", run.display.log):
-                result = _build_result(run, reports)
+                save_run_record(run)
+                result = Result.from_reports(run.config, reports)
                 write_run_report(result, context.store, run.get_evaluation_store(context), warn=run.display.log)
         _log_to_tracker(run.tracker, report, run.get_evaluation_store(context))
         run.remote_copy.update()
@@ -280,7 +281,11 @@ def finish_run(
         The result. In the main process, its `notes` list any problems with the export, model card and report.
     """
     run.display.stage(reports[-1].round, "export", 3)
-    result = _build_result(run, reports)
+    if context.is_main:
+        context.check_lock()
+        save_run_record(run)
+    context.wait_for_everyone()
+    result = Result.from_reports(run.config, reports)
     if result.exported.round:  # otherwise no round was evaluated, and the policy keeps its adapter
         checkpoint = run.checkpoints.load(result.exported.round)
         run.policy.load_adapter(load_export_adapter(checkpoint))
@@ -301,11 +306,6 @@ def finish_run(
             run.display.log(note)
     context.wait_for_everyone()
     return replace(result, comfyui_path=find_comfyui_lora(context.folder), notes=tuple(notes))
-
-
-def _build_result(run: Run, reports: Sequence[RoundReport]) -> Result:
-    result = Result.from_reports(run.config, reports)
-    return replace(result, load_snippet=run.load_snippet, overlap_warning=run.overlap_warning, checks=tuple(run.checks))
 
 
 @contextmanager

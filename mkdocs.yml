@@ -57,6 +57,7 @@ nav:
       - SDXL with your reward: sdxl-reward.md
       - SDXL with your example images: example-images.md
       - SDXL with your votes: sdxl-votes.md
+      - Remove a bias: bias.md
       - Large models: large-models.md
       - GPU time, memory and cost: gpu.md
       - Troubleshooting: troubleshooting.md

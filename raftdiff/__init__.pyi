@@ -11,6 +11,7 @@ from .config.schema import AdapterConfig as AdapterConfig
 from .config.schema import RewardConfig as RewardConfig
 from .config.schema import RunConfig as RunConfig
 from .core.algorithm import Algorithm as Algorithm
+from .core.class_reward import ClassReward as ClassReward
 from .core.errors import ConfigError as ConfigError
 from .core.errors import DataError as DataError
 from .core.errors import RaftdiffError as RaftdiffError

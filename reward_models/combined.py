@@ -10,7 +10,7 @@ from raftdiff.core.errors import ScoringError
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Sample, ScoredSample
 
-from .requirements import check_each_prompt_has_reward
+from .requirements import check_any_prompt_has_reward, check_each_prompt_has_reward
 from .scoring import score_samples
 
 
@@ -35,7 +35,9 @@ def score_candidates(samples: Sequence[Sample], rewards: Sequence[WeightedReward
     scored_samples = score_samples(samples, normalized, combine=combine, max_failed=1.0)
     if all(scored.reward is None for scored in scored_samples):
         requirements = {weighted.reward.name: weighted.reward.requirement for weighted in rewards if weighted.weight}
-        check_each_prompt_has_reward(requirements, [sample.prompt for sample in samples], "candidates")
+        prompts = [sample.prompt for sample in samples]
+        check_each_prompt_has_reward(requirements, prompts, "candidates")
+        check_any_prompt_has_reward(requirements, prompts, "candidates")
         invalid_reasons = [sample.invalid_reason for sample in samples if sample.invalid_reason]
         if invalid_reasons:
             reason = f"first invalid sample: {invalid_reasons[0]}"

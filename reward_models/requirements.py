@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from itertools import compress
 from typing import Any
 
 import torch
@@ -68,11 +69,28 @@ def describe_coverage(requirements: Requirements, prompts: Sequence[Prompt], nou
     return lines
 
 
-def check_each_prompt_has_reward(requirements: Requirements, prompts: Sequence[Prompt], noun: str) -> None:
-    """Raise DataError if none of the rewards applies to some prompt. The message calls the prompts `noun`."""
+def _find_unrewarded(requirements: Requirements, prompts: Sequence[Prompt]) -> torch.Tensor:
+    """Return bool [N], True for each prompt to which none of the rewards applies."""
     has_no_reward_N = torch.ones(len(prompts), dtype=torch.bool)
     for requirement in requirements.values():
         has_no_reward_N &= find_inapplicable(requirement, prompts)
+    return has_no_reward_N
+
+
+def _find_skipped(requirements: Requirements, prompts: Sequence[Prompt]) -> torch.Tensor:
+    """Return bool [N], True for each prompt that has no reward, and that one of them leaves out on purpose."""
+    skips_prompts = any(requirement and requirement.skips_prompts for requirement in requirements.values())
+    return _find_unrewarded(requirements, prompts) if skips_prompts else torch.zeros(len(prompts), dtype=torch.bool)
+
+
+def drop_skipped_prompts(requirements: Requirements, prompts: Sequence[Prompt]) -> list[Prompt]:
+    """Return the prompts without those that are left out. See `PromptRequirement.skips_prompts`."""
+    return list(compress(prompts, (~_find_skipped(requirements, prompts)).tolist()))
+
+
+def check_each_prompt_has_reward(requirements: Requirements, prompts: Sequence[Prompt], noun: str) -> None:
+    """Raise DataError if a prompt has no reward, unless one leaves it out. The message calls the prompts `noun`."""
+    has_no_reward_N = _find_unrewarded(requirements, prompts) & ~_find_skipped(requirements, prompts)
     if indices := has_no_reward_N.nonzero().flatten().tolist():
         raise DataError(
             f"no reward applies to {len(indices):,} of the {len(prompts):,} {noun}, such as "

@@ -16,6 +16,7 @@ from typing import NamedTuple
 import torch
 
 from raftdiff.config.schema import CombineMethod
+from raftdiff.core.class_reward import NO_CLASS, ClassReward
 from raftdiff.core.errors import ConfigError, EndpointError, OutageError, ScoringError, truncate
 from raftdiff.core.reward import DifferentiableReward, Features, Reward, WeightedReward, convert_scores
 from raftdiff.core.types import Moments, Prompt, Sample, ScoredSample
@@ -47,6 +48,37 @@ class ScoringFailure(NamedTuple):
         cause = f"{type(self.error).__name__}: {self.error}" if self.error else "it returned None, NaN or infinity"
         columns = f" with {truncate(str(dict(self.prompt.metadata)), 200)}" if self.prompt.metadata else ""
         return f"{cause}, for the prompt {truncate(self.prompt.text, 200)!r}{columns}"
+
+
+class Scores(NamedTuple):
+    """What a reward says of N samples."""
+
+    value_N: torch.Tensor
+    """The raw values, float32 on the CPU, with NaN for samples without a score."""
+    class_N: torch.Tensor
+    """The index of each sample's class, int64. `NO_CLASS` without a score, and if the reward is no `ClassReward`."""
+
+    @classmethod
+    def missing(cls, num_samples: int) -> Scores:
+        """Return the scores of samples that have not been scored."""
+        return cls(torch.full((num_samples,), math.nan), torch.full((num_samples,), NO_CLASS))
+
+    @classmethod
+    def concatenate(cls, parts: Sequence[Scores]) -> Scores:
+        """Join the scores of several batches."""
+        return cls(*map(torch.cat, zip(cls.missing(0), *parts, strict=True)))
+
+    def split(self) -> list[Scores]:
+        """Return the scores of each sample."""
+        return list(map(Scores, self.value_N.split(1), self.class_N.split(1)))
+
+    def expand(self, is_scored: Sequence[bool]) -> Scores:
+        """Insert a missing score for each sample that was not scored."""
+        expanded = self.missing(len(is_scored))
+        is_scored_N = torch.tensor(is_scored, dtype=torch.bool)
+        expanded.value_N[is_scored_N] = self.value_N
+        expanded.class_N[is_scored_N] = self.class_N
+        return expanded
 
 
 def score_samples(
@@ -121,14 +153,21 @@ def list_scorable(samples: Sequence[Sample], reward: Reward) -> list[bool]:
 
 
 def score_in_batches(
+    samples: Iterable[Sample], reward: Reward, *, batch_size: int = 32, max_failed: float | None = 0.25
+) -> torch.Tensor:
+    """Return the raw values of `score_and_classify`, float32 [N] on the CPU, with NaN for samples without a score."""
+    return score_and_classify(samples, reward, batch_size=batch_size, max_failed=max_failed).value_N
+
+
+def score_and_classify(
     samples: Iterable[Sample],
     reward: Reward,
     *,
     batch_size: int = 32,
     max_failed: float | None = 0.25,
     require_any: bool = False,
-) -> torch.Tensor:
-    """Score samples with one reward.
+) -> Scores:
+    """Score samples with one reward. One with target shares counts its classes over all of them.
 
     Invalid samples, and those that the reward does not apply to, are not scored and do not count as failures.
     A sample fails if the reward raises an exception for it or returns NaN or infinity.
@@ -143,9 +182,6 @@ def score_in_batches(
             limited nor logged.
         require_any: whether at least one sample must get a score, whatever `max_failed` allows.
 
-    Returns:
-        The raw values, float32 [N] on the CPU, with NaN for samples without a score.
-
     Raises:
         ConfigError: the reward scores another modality, or reports a wrong setting itself.
         ScoringError: more samples failed than `max_failed` allows.
@@ -153,7 +189,7 @@ def score_in_batches(
     remaining = iter(samples)
     batcher = make_batcher(reward, batch_size)
     is_scored: list[bool] = []
-    chunk_values = [torch.empty(0)]
+    chunk_scores = []
     first_failure: ScoringFailure | None = None
     has_valid_sample = False
     while chunk := list(islice(remaining, BATCHES_PER_CHUNK * batcher.size)):
@@ -161,12 +197,14 @@ def score_in_batches(
         _check_modality(valid, reward)
         has_valid_sample |= bool(valid)
         is_scorable = list_scorable(chunk, reward)
-        value_B, failure = score_valid_samples(list(compress(chunk, is_scorable)), reward, batcher)
+        scores, failure = score_valid_samples(list(compress(chunk, is_scorable)), reward, batcher)
         is_scored += is_scorable
-        chunk_values.append(value_B)
+        chunk_scores.append(scores)
         first_failure = first_failure or failure
 
-    value_V = torch.cat(chunk_values)  # V: the scored samples
+    value_V, class_V = Scores.concatenate(chunk_scores)  # V: the scored samples
+    if isinstance(reward, ClassReward) and reward.targets:
+        value_V = reward.score_shares(class_V)
     if require_any and value_V.isnan().all():
         if first_failure:
             cause = first_failure.describe()
@@ -177,8 +215,7 @@ def score_in_batches(
         raise ScoringError(f"reward {reward.name!r} scored none of the {len(is_scored)} samples ({cause})")
     if max_failed is not None:
         check_failures(reward, int(value_V.isnan().sum()), len(value_V), max_failed, first_failure)
-    is_scored_N = torch.tensor(is_scored, dtype=torch.bool)
-    return torch.full((len(is_scored),), math.nan).masked_scatter(is_scored_N, value_V)
+    return Scores(value_V, class_V).expand(is_scored)
 
 
 def make_batcher(reward: Reward, batch_size: int) -> AdaptiveBatcher:
@@ -213,30 +250,32 @@ def score_valid_samples(
     batcher: AdaptiveBatcher,
     on_batch: Callable[[int], None] = lambda num_scored: None,
     read: ReadFn = read_tensors,
-) -> tuple[torch.Tensor, ScoringFailure | None]:
-    """Return the values of scorable samples, [N] with NaN for failures, and the first of them."""
+) -> tuple[Scores, ScoringFailure | None]:
+    """Return the scores of scorable samples, each batch by itself, and the first failure."""
     _check_modality(samples, reward)
     failures: list[ScoringFailure] = []
     order = sorted(range(len(samples)), key=lambda index: samples[index].size)  # so that few batches mix sizes
 
-    def score_rows(rows: slice) -> list[float]:
+    def score_rows(rows: slice) -> list[Scores]:
         batch = read([samples[index] for index in order[rows]])
-        values = _score_isolating_failures(batch, reward, failures)
-        on_batch(len(values))
-        return values
+        scores = _score_isolating_failures(batch, reward, failures)
+        on_batch(len(batch))
+        return scores
 
-    value_N = torch.empty(len(samples))
-    value_N[order] = torch.tensor(batcher.run(len(samples), score_rows))
+    value_N, class_N = Scores.missing(len(samples))
+    value_N[order], class_N[order] = Scores.concatenate(batcher.run(len(samples), score_rows))
     value_N[~value_N.isfinite()] = math.nan
     # Exceptions come first, because they say more.
     failures += [ScoringFailure(sample.prompt, None) for sample in compress(samples, value_N.isnan().tolist())]
-    return value_N, failures[0] if failures else None
+    return Scores(value_N, class_N), failures[0] if failures else None
 
 
-def _score_isolating_failures(samples: Sequence[Sample], reward: Reward, failures: list[ScoringFailure]) -> list[float]:
+def _score_isolating_failures(
+    samples: Sequence[Sample], reward: Reward, failures: list[ScoringFailure]
+) -> list[Scores]:
     """Score a batch, or each sample alone if that fails. A failed sample gets NaN, and joins `failures`."""
     try:
-        return _score_batch(samples, reward).tolist()
+        return _score_batch(samples, reward).split()
     except (ConfigError, ScoringError, EndpointError, OutageError):
         raise
     except Exception as error:  # rewards are user code and can raise anything
@@ -244,18 +283,20 @@ def _score_isolating_failures(samples: Sequence[Sample], reward: Reward, failure
             raise
         if len(samples) == 1:
             failures.append(ScoringFailure(samples[0].prompt, error))
-            return [math.nan]
-    values = []
-    for sample in samples:
-        values += _score_isolating_failures([sample], reward, failures)
-    return values
+            return [Scores.missing(1)]
+    return [scores for sample in samples for scores in _score_isolating_failures([sample], reward, failures)]
 
 
-def _score_batch(samples: Sequence[Sample], reward: Reward) -> torch.Tensor:
+def _score_batch(samples: Sequence[Sample], reward: Reward) -> Scores:
     """Call the reward once."""
-    value_B = convert_scores(reward.score([_copy_image(sample) for sample in samples]), len(samples), reward.name)
+    copies = [_copy_image(sample) for sample in samples]
+    if isinstance(reward, ClassReward):
+        scores = Scores(*reward.score_and_assign(copies))
+    else:
+        value_B = convert_scores(reward.score(copies), len(samples), reward.name)
+        scores = Scores(value_B.detach().cpu(), torch.full((len(samples),), NO_CLASS))
     reward.scorings += len(samples)
-    return value_B.detach().cpu()
+    return scores
 
 
 def _copy_image(sample: Sample) -> Sample:

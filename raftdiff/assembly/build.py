@@ -127,7 +127,9 @@ def build(
     algorithm = create_algorithm(config, allow_code=allow_code)
     display.on_config(config)
     other_prompts = build_other_prompts(config, held_out, pipeline)
-    coverage = check_reward_coverage(config, algorithm, prompts, held_out, reward_objects, allow_code=allow_code)
+    prompts, coverage = check_reward_coverage(
+        config, algorithm, prompts, held_out, reward_objects, allow_code=allow_code
+    )
     device = resolve_device(config, accelerator, None if sharded else pipeline)
     config = resolve_dtypes(config, device, pipeline=pipeline, reward_objects=reward_objects, allow_code=allow_code)
     uses_fp16 = "fp16" in (config.model.dtype, config.training.precision)

@@ -20,6 +20,7 @@ from raftdiff.reward_models.requirements import (
     check_any_prompt_has_reward,
     check_each_prompt_has_reward,
     describe_coverage,
+    drop_skipped_prompts,
     list_columns,
 )
 
@@ -79,11 +80,12 @@ def check_reward_coverage(
     reward_objects: Mapping[str, Reward],
     *,
     allow_code: bool,
-) -> list[str]:
+) -> tuple[list[Prompt], list[str]]:
     """Check that each prompt has a reward that applies to it, and that each reward has a prompt.
 
     Returns:
-        Lines that count the prompts of the rewards that apply to only some.
+        The training prompts without those that the rewards leave out on purpose, and lines that count the prompts of
+        the rewards that apply to only some.
 
     Raises:
         DataError: a prompt has no reward, or a reward has no prompt.
@@ -112,7 +114,8 @@ def check_reward_coverage(
     if trained:
         check_any_prompt_has_reward(trained, held_out, "evaluation prompts")
         check_each_prompt_has_reward(requirements, held_out, "evaluation prompts")
-    return lines + describe_coverage(requirements, held_out, "evaluation prompts")
+    lines += describe_coverage(requirements, held_out, "evaluation prompts")
+    return drop_skipped_prompts(trained, prompts), lines
 
 
 def check_run(

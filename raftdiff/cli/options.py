@@ -13,8 +13,9 @@ from typing import get_args
 
 from raftdiff.config.photo_classes import CAPTIONS
 
-DEMOS = {"image": "demo", "edit": "demo-edit", "text": "demo-text"}  # the preset of each task of `raftdiff demo`
-PUBLIC_DEMOS = ("photos", "bias")  # comparisons on a public model, in presets/demos/
+# The preset of each task of `raftdiff demo`
+DEMOS = {"image": "demo", "bias": "demo-bias", "edit": "demo-edit", "text": "demo-text"}
+PUBLIC_DEMOS = ("photos",)  # comparisons on a public model, in presets/demos/
 API_KEY_ENV = "RAFTDIFF_KEY"  # the environment variable with the key of `raftdiff serve-reward`
 
 
@@ -144,9 +145,8 @@ def add_demo_options(parser: ArgumentParser) -> None:
         nargs="?",
         choices=[*DEMOS, *PUBLIC_DEMOS],
         default="image",
-        help="with a built-in toy model: image (text-to-image), edit (instruction-based image editing) or text "
-        "(translation); with a downloaded model: photos (generate one class) or bias (balance classes) "
-        "(default: image)",
+        help="with a built-in toy model: image (text-to-image), bias (balance classes), edit (instruction-based image "
+        "editing) or text (translation); with a downloaded model: photos (generate one class) (default: image)",
     )
     parser.add_argument(
         "--class",
@@ -184,8 +184,10 @@ def add_evaluate_options(parser: ArgumentParser) -> None:
     """Add the options of `raftdiff evaluate`."""
     parser.add_argument(
         "lora",
+        nargs="?",
         type=local_path,
-        help="a run folder, or the file or folder of any LoRA with --model, --reward, --prompts",
+        help="a run folder, or the file or folder of any LoRA with --model, --reward, --prompts; without it, the model "
+        "itself is evaluated",
     )
     parser.add_argument("--model", help="a model folder, a Hub id or a single file (default: the run's)")
     add_rewards(parser)

@@ -30,6 +30,7 @@ from raftdiff.planning.memory import fit_memory
 from raftdiff.reporting.display import TerminalDisplay
 from raftdiff.reporting.model_card import MODEL_CARD_FILE
 from raftdiff.reporting.result import Result
+from raftdiff.reporting.shares import list_share_lines
 from raftdiff.reporting.tables import build_results_table
 from raftdiff.runtime.processes.distributed import check_shared_folder, detect_lost_peers
 from raftdiff.runtime.processes.programs import get_rank
@@ -41,11 +42,13 @@ from raftdiff.workflows.evaluate import evaluate_lora
 from raftdiff.workflows.runs import resolve_run_folder
 
 from .compare import print_comparison
+from .evaluate_base import evaluate_base
 from .options import DEMOS, PUBLIC_DEMOS
 from .plan import format_run_estimate
 
 DEMO_GOALS = {
     "image": "The toy model learns a taste: dark backgrounds, unless the prompt names another.",
+    "bias": "The toy model prefers some backgrounds, and learns to use all five equally often.",
     "edit": "The toy editing model learns to make the edit that is asked for, and no other.",
     "text": "The toy language model learns to translate French captions into English.",
 }
@@ -125,6 +128,8 @@ def _train_and_print(config: RunConfig, console: Console, *, allow_code: bool = 
         result = run_rounds(fit_memory(run), resume=resume)
     console.print()
     console.print(build_results_table(result.base, result.aligned, run.config.trained_rewards, run.config.penalties))
+    for line in list_share_lines(result.base, result.aligned):
+        console.print(line, soft_wrap=True)
     console.print()
     for line in result.list_closing_lines():
         console.print(line, soft_wrap=True)
@@ -157,6 +162,9 @@ def download_run(uri: str, output: Path) -> Path:
 
 def evaluate(args: Namespace, console: Console) -> None:
     """Evaluate a LoRA, and print its gains over the base model and the verdict."""
+    if args.lora is None:
+        evaluate_base(args, console)
+        return
     result = evaluate_lora(
         args.lora,
         reward=read_rewards(args) or None,
@@ -182,5 +190,5 @@ def evaluate(args: Namespace, console: Console) -> None:
     console.print(f"{name} at strength {args.strength:g} on {config.model.path}", soft_wrap=True)
     console.print(format_generation_settings(config), soft_wrap=True)
     console.print(build_results_table(result.base, result.aligned, config.trained_rewards, config.penalties))
-    for line in result.list_closing_lines():
+    for line in (*list_share_lines(result.base, result.aligned), *result.list_closing_lines()):
         console.print(line, soft_wrap=True)

@@ -5,23 +5,31 @@ from __future__ import annotations
 import math
 import os
 from argparse import Namespace
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
+
+import torch
 
 from raftdiff.assembly.devices import get_default_device
 from raftdiff.assembly.rewards import build_reward
 from raftdiff.config.overrides import read_rewards
 from raftdiff.config.schema import DataConfig
+from raftdiff.core.class_reward import NO_CLASS, ClassReward
+from raftdiff.core.errors import short_repr
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.caption_tables import SCORES_FILE
 from raftdiff.data.user_data import load_texts, read_folder
 from raftdiff.functional.intervals import two_way_interval
+from raftdiff.functional.shares import compute_shares, count_classes, shorten_class_names
+from raftdiff.reporting.shares import format_shares
 from raftdiff.reward_models.requirements import describe_coverage
-from raftdiff.reward_models.scoring import score_in_batches
+from raftdiff.reward_models.scoring import score_and_classify
 from raftdiff.runtime.processes.terminal import Console, Table
 from raftdiff.storage.files import write_csv
+
+MAX_PROMPT_LINES = 12  # of class shares. The CSV file has the class of every sample
 
 
 @dataclass
@@ -30,7 +38,7 @@ class _ScoredItem:
 
     prompt: Prompt
     output: str  # the file name of an image, or the completion
-    scores: list[float | None] = field(default_factory=list)  # one per reward; None if it failed
+    cells: list[float | str | None] = field(default_factory=list)  # each reward's score and class; None if it failed
 
 
 def run(args: Namespace, console: Console) -> None:
@@ -38,7 +46,8 @@ def run(args: Namespace, console: Console) -> None:
     reward_configs = read_rewards(args)
     is_text = os.path.isfile(args.path)  # `Path.is_file` would raise for a name that is too long
     items: dict[str, _ScoredItem] = {}
-    reward_names = []
+    columns = []
+    share_lines = []
     table = Table("reward", "mean", "95% interval", "scored")
     with TemporaryDirectory() as input_images_folder:
         read_samples = _read_texts(args.path) if is_text else read_folder(args.path, Path(input_images_folder))
@@ -50,10 +59,11 @@ def run(args: Namespace, console: Console) -> None:
 
         for config in reward_configs:
             reward = build_reward(config, device=get_default_device(), allow_code=args.allow_code).reward
-            reward_names.append(reward.name)
-            scores = score_in_batches(read_and_record(), reward, max_failed=1.0, require_any=True).tolist()
+            columns.append(reward.name)
+            value_N, class_N = score_and_classify(read_and_record(), reward, max_failed=1.0, require_any=True)
+            scores = value_N.tolist()
             for item, score in zip(items.values(), scores, strict=True):
-                item.scores.append(None if math.isnan(score) else score)
+                item.cells.append(None if math.isnan(score) else score)
             prompts = [item.prompt for item in items.values()]
             for line in describe_coverage({reward.name: reward.requirement}, prompts, "samples"):
                 console.print(line)
@@ -62,18 +72,47 @@ def run(args: Namespace, console: Console) -> None:
             bounds = "too few seeds" if math.isnan(interval.low) else f"{interval.low:.4g} to {interval.high:.4g}"
             num_scored = sum(not math.isnan(score) for score in scores)
             table.add_row(reward.name, f"{interval.mean:.4g}", bounds, f"{num_scored}/{len(scores)}")
+            if isinstance(reward, ClassReward):
+                columns.append(f"{reward.name} class")
+                for item, index in zip(items.values(), class_N.tolist(), strict=True):
+                    item.cells.append(None if index == NO_CLASS else reward.classes[index])
+                share_lines += _describe_shares(reward, class_N, prompts, seeds)
     console.print(table)
+    for line in share_lines:
+        console.print(line, soft_wrap=True)
 
     if is_text:
         file = args.path.with_name(f"{args.path.stem}-scores.csv")
-        header = ["prompt", "completion", *reward_names]
-        rows = [[item.prompt.text, item.output, *item.scores] for item in items.values()]
+        header = ["prompt", "completion", *columns]
+        rows = [[item.prompt.text, item.output, *item.cells] for item in items.values()]
     else:
         file = args.path / SCORES_FILE
-        header = ["file_name", "text", *reward_names]
-        rows = [[item.output, item.prompt.text, *item.scores] for item in items.values()]
+        header = ["file_name", "text", *columns]
+        rows = [[item.output, item.prompt.text, *item.cells] for item in items.values()]
     write_csv(file, header, rows)
     console.print(f"scores of each sample: {file}")
+
+
+def _describe_shares(
+    reward: ClassReward, class_N: torch.Tensor, prompts: Sequence[Prompt], seeds: Sequence[str]
+) -> list[str]:
+    """Return a line with the shares of the classes, and one for each prompt if there are only a few."""
+    counts = count_classes(reward, prompts, class_N)
+    shares = compute_shares(counts)
+    if len(set(seeds)) < len(seeds):  # samples with the same noise often have the same class
+        prompt_ids = [prompt.id for prompt in prompts]
+        for index, share in enumerate(shares):
+            outcome_N = (class_N == index).double().masked_fill(class_N == NO_CLASS, math.nan)
+            by_seed = two_way_interval(outcome_N.numpy(), prompt_ids, seeds)
+            low = min(share.low, by_seed.low) if by_seed.low > 0 else 0.0
+            high = max(share.high, by_seed.high) if by_seed.high < 1 else 1.0
+            shares[index] = replace(share, low=low, high=high)
+    names = shorten_class_names(reward.classes)
+    lines = [f"{reward.name}: {format_shares(names, shares)}"]
+    if 1 < len(counts.by_prompt) <= MAX_PROMPT_LINES:
+        for text in counts.by_prompt:
+            lines.append(f"  {short_repr(text)}: {format_shares(names, compute_shares(counts, text))}")
+    return lines
 
 
 def _label_seed(sample_id: str, prompt: Prompt) -> str:

@@ -48,6 +48,7 @@ def reward(args: Namespace, console: Console) -> None:
         raise MissingExtraError(f"the reward server needs {error.name}: {command}") from None
     from raftdiff.assembly.devices import get_default_device
     from raftdiff.assembly.rewards import build_reward
+    from raftdiff.core.class_reward import ClassReward
 
     # Bind first, so that a port in use is reported before the rewards load, which can take minutes.
     server_socket = socket.socket(socket.AF_INET6 if ":" in args.host else socket.AF_INET)
@@ -60,7 +61,13 @@ def reward(args: Namespace, console: Console) -> None:
     device = get_default_device()
     rewards = {}
     for config in read_rewards(args):
-        rewards[config.reported_name] = build_reward(config, device=device, allow_code=args.allow_code).reward
+        served = build_reward(config, device=device, allow_code=args.allow_code).reward
+        if isinstance(served, ClassReward) and served.targets:
+            raise ConfigError(
+                f"--reward {config.name} counts all samples of a round, and a server sees only a batch: use it in the "
+                "run itself, where its option `device` can give it another GPU"
+            )
+        rewards[config.reported_name] = served
     base_url = f"http://{args.host}:{args.port}/v1"
     for name in rewards:
         options = f"{{base_url: '{base_url}', reward: {name}}}"

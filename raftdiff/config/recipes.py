@@ -15,7 +15,7 @@ from typing import Any, cast
 from raftdiff.core.errors import ConfigError
 
 from .open_settings import fill_open_settings
-from .schema import DEFAULT_COMBINE, RunConfig, list_adamw_settings, list_kfac_obstacles
+from .schema import BALANCE_REWARD, DEFAULT_COMBINE, RunConfig, list_adamw_settings, list_kfac_obstacles
 
 Recipe = dict[str, Any]
 """Settings by dotted key. Each is a value, or a function that computes it from the `RunConfig`."""
@@ -38,6 +38,10 @@ def _limit_rollout_steps(config: RunConfig) -> int | None:
     if has_fixed_steps or config.sampling.is_distilled or config.sampling.num_inference_steps <= MAX_ROLLOUT_STEPS:
         return None
     return MAX_ROLLOUT_STEPS
+
+
+def _trains_balance(config: RunConfig) -> bool:
+    return any(reward.name == BALANCE_REWARD and reward.weight for reward in config.rewards)
 
 
 def _keep_half(config: RunConfig) -> int:
@@ -87,6 +91,7 @@ LARGE_ROUNDS: Recipe = {
 # These two do not depend on the algorithm, so that all methods of a comparison are evaluated on the same samples.
 BATCH_SIZES = {"image": 4, "text": 8}
 MIN_EVALUATION_SAMPLES = {"image": 32, "text": 0}
+MIN_BALANCE_SAMPLES = 128  # they measure a share to about 8 points, and those of the final evaluation to about 4
 SEEDS_PER_PROMPT = 2
 ROUND_SETTINGS = (*LARGE_ROUNDS, "sampling.batch_size", "evaluation.seeds_per_prompt")
 
@@ -106,7 +111,8 @@ def fill_rounds(
     rounds = LARGE_ROUNDS
     if small:
         rounds = SMALL_ROUNDS | {"sampling.samples_per_prompt": _count_samples_of_small_round(config, num_prompts)}
-    num_seeds = max(SEEDS_PER_PROMPT, math.ceil(MIN_EVALUATION_SAMPLES[modality] / max(1, num_held_out)))
+    min_samples = MIN_BALANCE_SAMPLES if _trains_balance(config) else MIN_EVALUATION_SAMPLES[modality]
+    num_seeds = max(SEEDS_PER_PROMPT, math.ceil(min_samples / max(1, num_held_out)))
     num_seeds = min(num_seeds, config.evaluation.max_final_seeds or num_seeds)
     values = rounds | {"sampling.batch_size": BATCH_SIZES[modality], "evaluation.seeds_per_prompt": num_seeds}
     return fill_open_settings(config, values)
@@ -148,7 +154,8 @@ CONTRASTIVE: Recipe = {
 }
 NATURAL_GRADIENT: Recipe = {
     "training.optimizer": "kfac",
-    "training.schedule": "constant",  # the penalty and the average make the run converge
+    # The penalty and the average make a run converge. Class shares would swing around their targets at constant steps.
+    "training.schedule": lambda config: "inverse-sqrt" if _trains_balance(config) else "constant",
     "training.ema_decay": 0.0,
     "training.target_drift": lambda config: min(KFAC_TARGET_DRIFT, _choose_target_drift(config)),
     "training.epochs": 1,

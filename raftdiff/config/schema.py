@@ -557,7 +557,7 @@ class EvaluationConfig(BaseConfig):
     for a reward that keeps state between calls."""
     seeds_per_prompt: AutoCount = AUTO
     """Samples for each held-out prompt. All models are evaluated on the same seeds. With `auto`, an evaluation of
-    images has at least 32 of them, however few prompts there are."""
+    images has at least 32 of them, or 128 in a run on `balance`, however few prompts there are."""
     num_interim_prompts: AutoCount | None = AUTO
     """Number of held-out prompts for the evaluations during training, which only steer the run; `null` for all. The
     final evaluation takes all."""
@@ -657,6 +657,7 @@ class ReferencesConfig(ShorthandConfig):
 
 REFERENCE_REWARD = "reference-similarity"
 PREFERENCE_REWARD = "preference"
+BALANCE_REWARD = "balance"
 DEFAULT_COMBINE: CombineMethod = "standardized"
 
 

@@ -2,6 +2,7 @@
 
     Reward                      scores a batch of samples
     ├── SampleReward            scores one sample at a time
+    ├── ClassReward             assigns samples to classes (class_reward.py)
     └── DifferentiableReward    also scores image tensors, with gradients
 
 docs/extending.md has examples.
@@ -51,6 +52,9 @@ class PromptRequirement:
     """Completes the message "the reward needs ..."."""
     check: Callable[[Sequence[Prompt]], Sequence[bool]]
     """Returns whether each prompt meets the requirement, regardless of the others."""
+    skips_prompts: bool = False
+    """Whether the reward leaves out the other prompts on purpose. If no other reward applies to them, that is then no
+    error, and a run does not train on them."""
 
 
 class Reward(ABC):

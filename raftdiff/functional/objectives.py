@@ -7,7 +7,7 @@ The objectives of a sample are z_i = weight_i * (reward_i - mean_i) / std_i. A s
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean
 
@@ -22,6 +22,7 @@ from .selection import rank_group
 
 STD_FLOOR = 1e-4  # keeps a reward that hardly varies from counting as much as the others
 MAX_LINEAR_SCORE = 5.0  # stds from the base model's mean; beyond it, an evaluation counts a score logarithmically
+SHARE_SCALE = 0.5  # nats. The std of a reward with target shares, if one of two equal classes has about 75%
 OUTLIER_DISTANCE = 3.0  # from the middle 80% of a reward's scores, in multiples of their range
 
 Scalarizer = Callable[[torch.Tensor], torch.Tensor]
@@ -296,6 +297,7 @@ def compute_evaluation_scores(
     *,
     base: Evaluation | None = None,
     inapplicable: Mapping[str, torch.Tensor] | None = None,
+    balancing: Collection[str] = (),
 ) -> dict[str, torch.Tensor]:
     """Combine the scores of an evaluation on a scale that all rounds share.
 
@@ -308,6 +310,8 @@ def compute_evaluation_scores(
         method: the name of the scalarizer.
         base: the base model's evaluation. None if `values` are the base model's.
         inapplicable: see `scalarize_applicable`. These scores become NaN.
+        balancing: the names of the rewards with target shares. Only their mean measures the model, and their std
+            vanishes at the targets, so they are divided by `SHARE_SCALE` instead.
 
     Returns:
         The scores [N] by name. If a reward has a weight, they begin with the combined reward, as "reward".
@@ -322,6 +326,8 @@ def compute_evaluation_scores(
             scores[name] = scores[name].masked_fill(inapplicable[name], math.nan)
         if weight and method == "sum":
             objectives[name] = weight * scores[name].double()
+        elif weight and name in balancing:
+            objectives[name] = weight * scores[name].double() / SHARE_SCALE
         elif weight:
             scale = compute_scale(base_values or scores[name].tolist())
             objectives[name] = weight * _compress_extremes(standardize(scores[name], scale))

@@ -28,6 +28,7 @@ from .images import SampleView, embed_image, make_thumbnail, pair_samples, view_
 from .pages import render_page
 from .previews import write_preview_image
 from .result import Result
+from .shares import build_share_charts
 from .tables import build_metric_rows, count_rounds_per_row, split_tables
 
 MAX_PAIRS = 24  # prompts shown before and after
@@ -65,6 +66,7 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
         title=config.name,
         result=result,
         tables=split_tables(result.rows),
+        share_charts=build_share_charts(result.base, result.aligned if result.exported.round else ()),
         first_pairs=pair_views[:NUM_FIRST_PAIRS],
         more_pairs=pair_views[NUM_FIRST_PAIRS:],
         previews=previews,
@@ -137,6 +139,7 @@ def write_evaluation_report(
         verdict=verdict,
         seeds_per_prompt=pair.seeds_per_prompt,
         tables=split_tables(build_metric_rows(pair.base, pair.aligned, config.trained_rewards, config.penalties)),
+        share_charts=build_share_charts(pair.base, pair.aligned),
         combine=config.combine_method,
         first_pairs=pair_views[:NUM_FIRST_PAIRS],
         more_pairs=pair_views[NUM_FIRST_PAIRS:],

@@ -14,10 +14,12 @@ from accelerate import Accelerator
 from raftdiff.config.loading import parse_config
 from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RewardConfig, RunConfig
+from raftdiff.core.class_reward import ClassReward
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import AdaptedSampler, Policy, TextPolicy
 from raftdiff.core.reward import WeightedReward
-from raftdiff.core.types import Evaluation, PairedEvaluation, Prompt, Sample
+from raftdiff.core.types import ClassCounts, Evaluation, PairedEvaluation, Prompt, Sample
+from raftdiff.functional.shares import count_classes
 from raftdiff.reward_models.requirements import check_any_prompt_has_reward, check_each_prompt_has_reward
 from raftdiff.reward_models.scoring import BatchedFeatures, mask_inapplicable
 from raftdiff.runtime.devices.batches import explain_out_of_memory
@@ -36,7 +38,7 @@ from .context import Context
 from .distances import DistanceCollector, read_signatures
 from .generation import list_stored_jobs, make_evaluation_jobs, run_jobs
 from .log_ratios import compute_text_log_ratios
-from .reward_values import compute_reward_values
+from .reward_values import compute_reward_values, read_class_indices
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -298,7 +300,20 @@ class _Evaluator:
             is_offline=self.is_offline,
             base=base,
             inapplicable=mask_inapplicable(samples, rewards),
+            class_counts=_count_classes(samples, rewards, store, round),
         )
+
+
+def _count_classes(
+    samples: Sequence[Sample], rewards: Sequence[WeightedReward], store: SampleStore, round: int
+) -> dict[str, ClassCounts]:
+    """Count the stored classes of each reward that has assigned any."""
+    prompts = [sample.prompt for sample in samples]
+    counts = {}
+    for reward in (weighted.reward for weighted in rewards):
+        if isinstance(reward, ClassReward):
+            counts[reward.name] = count_classes(reward, prompts, read_class_indices(samples, reward, store, round))
+    return {name: each for name, each in counts.items() if each.by_prompt}
 
 
 def load_base_samples(

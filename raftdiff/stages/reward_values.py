@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from itertools import compress, count
 
 import torch
 
+from raftdiff.core.class_reward import NO_CLASS, ClassReward
 from raftdiff.core.errors import DataError, ScoringError
 from raftdiff.core.reward import Reward, WeightedReward
 from raftdiff.core.types import Sample
@@ -42,6 +44,7 @@ def compute_reward_values(
 
     Stored scores are not computed again. Stored failures are retried only if they exceed `max_failed`: the run stopped
     because of them, and the reward may be fixed by now. Each sample is read once for all rewards, in the background.
+    A reward with target shares counts its classes over all of these samples.
 
     Args:
         context: its stop request is checked after each batch.
@@ -88,7 +91,35 @@ def compute_reward_values(
         scores = stored.get(scorer.reward.name, {})
         scorer.check(scores)
         values[scorer.reward.name] = torch.tensor([scores.get(sample.id, math.nan) for sample in samples])
+    for weighted in rewards:
+        if isinstance(weighted.reward, ClassReward) and weighted.reward.targets:
+            values[weighted.reward.name] = _score_shares(context, samples, weighted.reward, store, round)
     return values
+
+
+def read_class_indices(samples: Sequence[Sample], reward: ClassReward, store: SampleStore, round: int) -> torch.Tensor:
+    """Return the index of each sample's stored class, int64 [N], or `NO_CLASS`."""
+    stored = store.read_classes(round).get(reward.name, {})
+    indices = {name: index for index, name in enumerate(reward.classes)}
+    sample_indices = {sample_id: indices.get(name, NO_CLASS) for sample_id, name in stored.items()}
+    return torch.tensor([sample_indices.get(sample.id, NO_CLASS) for sample in samples], dtype=torch.int64)
+
+
+def _score_shares(
+    context: Context, samples: Sequence[Sample], reward: ClassReward, store: SampleStore, round: int
+) -> torch.Tensor:
+    """Replace the scores that each batch got by itself with those from the classes of all samples, and store them."""
+    class_N = read_class_indices(samples, reward, store, round)
+    value_N = reward.score_shares(class_N)
+    if context.is_main:
+        stored = store.read_scores(round).get(reward.name, {})
+        scores = drop_nan({sample.id: value for sample, value in zip(samples, value_N.tolist(), strict=True)})
+        if any(stored.get(sample_id) != value for sample_id, value in scores.items()):
+            shard = store.next_score_shard(round, reward.name)
+            classes = [reward.classes[index] for index in class_N.tolist() if index != NO_CLASS]
+            store.write_scores(round, shard, reward.name, list(scores), scores.values(), classes)
+    context.accelerator.wait_for_everyone()
+    return value_N
 
 
 class _Scorer:
@@ -113,6 +144,9 @@ class _Scorer:
         if self._count_failed(scores) > self._max_failed * len(self._scorable_ids):
             scores = drop_nan(scores)
         self.missing_ids = {sample.id for sample in samples if sample.id not in scores}
+        if isinstance(reward, ClassReward):  # 0.8.0 stored no classes
+            classes = store.read_classes(round).get(reward.name, {})
+            self.missing_ids |= (self._scorable_ids & drop_nan(scores).keys()) - classes.keys()
         self._batcher = make_batcher(reward, context.config.sampling.batch_size)
         first_shard = store.next_score_shard(round, reward.name) + context.accelerator.process_index
         self._shards = count(first_shard, context.accelerator.num_processes)
@@ -129,9 +163,9 @@ class _Scorer:
         shard_size = self._batcher.size if self.reward.is_remote else len(samples)
         for start in range(0, len(missing), shard_size):
             shard = missing[start : start + shard_size]
-            values, error = _score_or_skip(shard, self.reward, self._batcher, on_batch, read)
+            values, classes, error = _score_or_skip(shard, self.reward, self._batcher, on_batch, read)
             sample_ids = [sample.id for sample in shard]
-            self._store.write_scores(self._round, next(self._shards), self.reward.name, sample_ids, values)
+            self._store.write_scores(self._round, next(self._shards), self.reward.name, sample_ids, values, classes)
             self._first_error = self._first_error or error
 
     def check(self, scores: Mapping[str, float]) -> None:
@@ -160,14 +194,17 @@ def _score_or_skip(
     batcher: AdaptiveBatcher,
     on_batch: Callable[[int], None] = lambda num_scored: None,
     read: ReadFn = read_tensors,
-) -> tuple[list[float | None], ScoringFailure | None]:
-    """Return the values of valid samples, with None where the reward does not apply, and its first failure."""
+) -> tuple[list[float | None], list[str | None], ScoringFailure | None]:
+    """Return the values and classes of valid samples, as `write_scores` takes them, and the first failure."""
     is_scorable = list_scorable(samples, reward)
-    value_B, error = score_valid_samples(list(compress(samples, is_scorable)), reward, batcher, on_batch, read)
+    scores, error = score_valid_samples(list(compress(samples, is_scorable)), reward, batcher, on_batch, read)
     if num_skipped := is_scorable.count(False):
         on_batch(num_skipped)
-    values = iter(value_B.tolist())
-    return [next(values) if is_scored else None for is_scored in is_scorable], error
+    value_B, class_B = scores.expand(is_scorable)
+    values = [value if is_scored else None for value, is_scored in zip(value_B.tolist(), is_scorable, strict=True)]
+    if not isinstance(reward, ClassReward):
+        return values, [], error
+    return values, [None if index == NO_CLASS else reward.classes[index] for index in class_B.tolist()], error
 
 
 def score_shard(
@@ -180,10 +217,7 @@ def score_shard(
     """
     valid = filter_valid(samples)
     location = samples[0].location
-    values, _ = _score_or_skip(valid, reward, make_batcher(reward, batch_size))
+    values, classes, _ = _score_or_skip(valid, reward, make_batcher(reward, batch_size))
     assert location is not None
-
-    def save_scores() -> None:
-        store.write_scores(round, location.shard, reward.name, [sample.id for sample in valid], values)
-
-    return save_scores
+    sample_ids = [sample.id for sample in valid]
+    return partial(store.write_scores, round, location.shard, reward.name, sample_ids, values, classes)

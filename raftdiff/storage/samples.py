@@ -33,6 +33,7 @@ from .sample_shards import extract_rows, list_shard, read_tensors, to_arrow
 logger = logging.getLogger(__name__)
 
 SCORES_SCHEMA = pa.schema({"sample_id": pa.string(), "value": pa.float64()})
+CLASS_COLUMN = "class"  # only in the scores of a reward that assigns classes
 SELECTION_SCHEMA = pa.schema(
     {
         "sample_id": pa.string(),
@@ -178,7 +179,13 @@ class SampleStore:
     # -- scores ---------------------------------------------------------------------------------------------------
 
     def write_scores(
-        self, round: int, shard: int, reward_name: str, sample_ids: Sequence[str], values: Iterable[float | None]
+        self,
+        round: int,
+        shard: int,
+        reward_name: str,
+        sample_ids: Sequence[str],
+        values: Iterable[float | None],
+        classes: Sequence[str | None] = (),
     ) -> None:
         """Write one shard of a reward's scores.
 
@@ -188,10 +195,13 @@ class SampleStore:
             reward_name: the name of the reward. It may contain any characters.
             sample_ids: the ids of the scored samples.
             values: the raw score of each, NaN if the reward failed, or None if it does not apply to the prompt.
+            classes: if the reward assigns classes, that of each sample, or None if it has no score.
         """
         path = _get_round_path(self.paths.scores, round) / f"{quote(reward_name, safe='')}-{shard:05d}.parquet"
         scores = [None if value is None else float(value) for value in values]
         table = pa.table([list(sample_ids), scores], schema=SCORES_SCHEMA)
+        if classes:
+            table = table.append_column(CLASS_COLUMN, pa.array(classes, pa.string()))
         write_table(path, table)
 
     def read_scores(self, round: int) -> dict[str, dict[str, float]]:
@@ -214,6 +224,22 @@ class SampleStore:
                 if sample_id not in reward_scores or not math.isnan(value):
                     reward_scores[sample_id] = value
         return scores
+
+    def read_classes(self, round: int) -> dict[str, dict[str, str]]:
+        """Read the classes that rewards have assigned to the samples of a round.
+
+        Args:
+            round: the round of the samples.
+
+        Returns:
+            The latest class by reward name and sample id. Samples without one are absent.
+        """
+        classes: dict[str, dict[str, str]] = {}
+        for name, table in read_shards(_get_round_path(self.paths.scores, round), "*.parquet"):
+            if CLASS_COLUMN in table.column_names:
+                rows = zip(table["sample_id"].to_pylist(), table[CLASS_COLUMN].to_pylist(), strict=True)
+                classes.setdefault(unquote(name), {}).update(row for row in rows if row[1] is not None)
+        return classes
 
     def read_inapplicable(self, round: int) -> dict[str, set[str]]:
         """Find the samples of a round that each reward does not apply to.

@@ -15,7 +15,7 @@ import torch
 
 from raftdiff.config.schema import CombineMethod
 from raftdiff.core.errors import DataError
-from raftdiff.core.types import Evaluation, Interval, Sample
+from raftdiff.core.types import ClassCounts, Evaluation, Interval, Sample
 from raftdiff.functional.intervals import gain_interval, paired_interval
 from raftdiff.functional.objectives import compute_evaluation_scores, drop_nan
 
@@ -77,6 +77,7 @@ def summarize_evaluation(
     is_offline: bool = False,
     base: Evaluation | None = None,
     inapplicable: Mapping[str, torch.Tensor] | None = None,
+    class_counts: Mapping[str, ClassCounts] | None = None,
 ) -> Evaluation:
     """Summarize one model's samples on the held-out prompts and seeds, and compare them with the base model's.
 
@@ -98,6 +99,7 @@ def summarize_evaluation(
         is_offline: see `Evaluation.is_offline`.
         base: the base model's evaluation at the same guidance scale, to compute gains over.
         inapplicable: bool [N] by reward name, True for the samples that it does not apply to. They are no failures.
+        class_counts: see `Evaluation.class_counts`.
 
     Returns:
         An evaluation with the combined reward, a metric for each reward, `diversity` if some prompt has two samples to
@@ -122,7 +124,11 @@ def summarize_evaluation(
     for name in signs.keys() & values.keys():
         base_values = base.per_sample.get(name, ()) if base else ()
         filled[name] = _fill_with_worst(values[name], invalid_N, base_values, signs[name])
-    scores = compute_evaluation_scores(filled, weights, combine, base=base, inapplicable=inapplicable)
+    class_counts = class_counts or {}
+    balancing = [name for name, counts in class_counts.items() if counts.targets]
+    scores = compute_evaluation_scores(
+        filled, weights, combine, base=base, inapplicable=inapplicable, balancing=balancing
+    )
     unmeasured = [name for name, mask_N in inapplicable.items() if mask_N.all()]
     per_sample = {name: score_N.tolist() for name, score_N in scores.items() if name not in unmeasured}
 
@@ -159,6 +165,7 @@ def summarize_evaluation(
         judges=tuple(name for name in judges if name not in unmeasured),
         meanings=meanings or {},
         is_offline=is_offline,
+        class_counts=class_counts,
         statistics={
             INVALID: int(invalid_N.sum()),
             **_measure_duplicates(samples, values, weights),

@@ -125,8 +125,17 @@ def _rank_round(history: History, round: int) -> Rank:
 
 
 def choose_export_round(history: History) -> int:
-    """Return the best evaluated round, or 0 if only the base model has been evaluated."""
-    return max(history.rounds, key=partial(_rank_round, history), default=0)
+    """Return the best evaluated round, or 0 if only the base model has been evaluated.
+
+    Near their targets, the class shares of rounds differ mostly by chance, and later rounds average over more steps.
+    A run with target shares therefore takes the last round that is not clearly worse than the best.
+    """
+    ranks = {round: _rank_round(history, round) for round in history.rounds}
+    best = max(ranks, key=ranks.__getitem__, default=0)
+    if not history.balancing_rewards:
+        return best
+    sound = [round for round, rank in ranks.items() if rank.soundness == 3]
+    return max([best, *(round for round in sound if not history.compare(history.objective, round, best).high < 0)])
 
 
 def choose_rollback_round(history: History) -> int:

@@ -22,6 +22,7 @@ from raftdiff.functional.objectives import compute_moments
 from .evaluation import HELD_OUT_PAIRS, count_samples, get_mean
 
 SMALL_EFFECT = 0.2  # in stds. The least change that matters
+USEFUL_REBALANCING = 0.5  # of the base model's divergence from its target shares. Removing that much always matters
 PAIR_STD = 0.5  # of the outcome of a held-out pair under the base model
 
 Trend = Literal["rises", "stalls", "falls"]
@@ -110,7 +111,16 @@ class History:
 
     def compute_useful_change(self, name: str) -> float:
         """Return the least change in a reward that matters, from the std of the base model's scores. It may be 0."""
-        return SMALL_EFFECT * _compute_std(tuple(self.base.per_sample[name]))
+        return self._compute_useful_effect(name) * _compute_std(tuple(self.base.per_sample[name]))
+
+    def _compute_useful_effect(self, name: str) -> float:
+        """Return that change in stds. A reward with target shares cannot rise above 0, which may be closer."""
+        effects = [SMALL_EFFECT]
+        for reward in self.balancing_rewards:
+            std = _compute_std(tuple(self.base.per_sample[reward]))
+            if std and name in (reward, "reward"):
+                effects.append(USEFUL_REBALANCING * abs(get_mean(self.base, reward)) / std)
+        return min(effects)
 
     @property
     def objective(self) -> str | None:
@@ -121,6 +131,12 @@ class History:
     def trained_rewards(self) -> list[str]:
         """The names of the trained rewards that these evaluations have measured."""
         return [name for name in self.config.trained_rewards if name in self.base.per_sample]
+
+    @property
+    def balancing_rewards(self) -> list[str]:
+        """The names of the trained rewards that have target shares."""
+        counts = self.base.class_counts
+        return [name for name in self.trained_rewards if name in counts and counts[name].targets]
 
     @property
     def judges(self) -> list[str]:

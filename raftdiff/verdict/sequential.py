@@ -5,7 +5,8 @@ it only on overwhelming evidence, so that the last look can use the usual 95% in
 
 All parts follow the same rules, at every guidance scale. A part takes further seeds while the gain is open. If there is
 a gain, it also takes them while a reward seems to have fallen, and while the objective may be worse at another guidance
-scale or size. Broken or collapsed samples end it.
+scale or size. Broken or collapsed samples end it. With target shares, the held-out prompts take all seeds, because the
+result is then how close the shares are, and not only whether they are closer.
 """
 
 from __future__ import annotations
@@ -100,7 +101,7 @@ def choose_next_look(
 
     if part == "held-out":
         held_out = latest
-        if _is_gain_open(first, round):
+        if first.balancing_rewards or _is_gain_open(first, round):
             return later_looks[0]
     if held_out is not None and _lacks_gain(History.from_pair(config, held_out), round):
         return None

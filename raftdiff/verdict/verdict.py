@@ -32,6 +32,7 @@ from .faults import Fault, choose_export_round, find_fault, find_large_loss, fin
 from .health import compute_change, compute_diversity_ratio, describe_truncation, list_defects
 from .history import History
 from .sequential import count_observations, excludes_loss, keeps_gain
+from .shares import describe_share_changes, find_remaining_bias
 from .wording import (
     describe_gain,
     describe_other_prompts,
@@ -75,13 +76,14 @@ TRADE_OFF = "Use {model} if you accept the trade-off"
 WORSE_OVERALL = "Do not use {model}, because it is worse overall"
 WON_BLIND_TEST = "Use {model}, because you preferred it in blind votes"
 NO_OBJECTIVE = "Judge {model} yourself, because no reward measures its goal"
+STILL_BIASED = "Judge {model} yourself, because its class shares are not clearly closer to their targets"
 # A list of gains would contradict these.
 LOST_BLIND_TEST = "Do not use {model}, because it lost your blind votes"
 NEEDS_BLIND_TEST = "Judge {model} in a blind test, because only your votes can tell whether it is better"
 TOO_FEW_SCORES = "Judge {model} yourself, because there are too few scores to tell"
 TOO_SMALL = "There is no reason to use {model}, because its gain is real, but too small to matter"
 ALREADY_MET = "There is no reason to use {model}, because the reward is already met, and there is nothing to learn"
-WITHOUT_GAINS = (LOST_BLIND_TEST, NEEDS_BLIND_TEST, TOO_FEW_SCORES, TOO_SMALL, ALREADY_MET)
+WITHOUT_GAINS = (LOST_BLIND_TEST, NEEDS_BLIND_TEST, TOO_FEW_SCORES, TOO_SMALL, ALREADY_MET, STILL_BIASED)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -257,6 +259,7 @@ def _summarize(
     if finding.recommendation not in WITHOUT_GAINS:
         gains = list_gains(evidence, round, is_healthy=finding.kind == "healthy")
         clauses = [*gains, *losses, *list_unmoved(evidence, round)]
+    clauses += describe_share_changes(evidence, round)
     for place, other in elsewhere.items():
         further = [loss for loss in list_losses(other, round) if loss not in losses]
         needs_confirmation = is_recommended_by_scores and place != ON_OTHER_PROMPTS and other.objective == "reward"
@@ -341,6 +344,8 @@ def _classify_gain(evidence: History, round: int, history: History) -> Finding:
         advice = f"Compare the samples in the report. {_advise_larger_evaluation(evidence, gain.count)}"
         reason += f", but a sample of {gain.count} is too small to tell"
         return Finding("inconclusive", reason, advice, TOO_FEW_SCORES)
+    if bias := find_remaining_bias(evidence, round):
+        return Finding("inconclusive", f"{reason}, and {bias}", _suggest_remedy(history, may_gain=True), STILL_BIASED)
     if gain.low > 0:
         return Finding("healthy", f"{reason}, a significant gain")
     if gain.high >= evidence.useful_gain:

@@ -113,9 +113,7 @@ def evaluate_any_lora(
         config = override_config(config, adapter={"triggers": triggers})
         held_out = add_triggers(held_out, triggers)
         display.log(describe_triggers(triggers))
-    if output and RunPaths(output).has_run:
-        raise ConfigError(f"{output} is a run folder, whose report would be replaced: choose another output")
-    report_path = RunPaths(output or Path(config.output, find_unused_name(config.output, lora.name))).report
+    report_path = choose_report_path(config, output, lora.name)
 
     accelerator = build_accelerator(config)
     device = resolve_device(config, accelerator, lora.pipeline)
@@ -123,15 +121,7 @@ def evaluate_any_lora(
         config, device, pipeline=lora.pipeline, reward_objects=reward_objects, allow_code=allow_code
     )
     config = fill_rounds(config, num_held_out=len(held_out))
-    reward_configs = [*config.rewards, *config.evaluation.held_out_rewards]
-    display.stage(0, "load", 1 + len(reward_configs))
-    columns = list_columns(held_out)
-    rewards = []
-    for reward in reward_configs:
-        options: dict[str, Any] = {"reward_objects": reward_objects, "columns": columns, "allow_code": allow_code}
-        rewards.append(build_reward(reward, device=str(device), **options))
-        display.advance()
-    _check_coverage(rewards, held_out, display)
+    rewards = load_rewards(config, held_out, reward_objects, device=str(device), allow_code=allow_code, display=display)
 
     checks = CheckLog()
     with (
@@ -170,6 +160,34 @@ def evaluate_any_lora(
                 report_path, config, pair, verdict, title=lora.name, lora=lora.description, folder=folder
             )
     return config, pair, verdict, report_path
+
+
+def choose_report_path(config: RunConfig, output: Path | None, name: str) -> Path:
+    """Return the path of the report in `output`, or else in a new folder. Raises ConfigError for a run folder."""
+    if output and RunPaths(output).has_run:
+        raise ConfigError(f"{output} is a run folder, whose report would be replaced: choose another output")
+    return RunPaths(output or Path(config.output, find_unused_name(config.output, name))).report
+
+
+def load_rewards(
+    config: RunConfig,
+    prompts: Sequence[Prompt],
+    reward_objects: Mapping[str, Reward],
+    *,
+    device: str,
+    allow_code: bool,
+    display: Display,
+) -> list[WeightedReward]:
+    """Build the rewards and the held-out ones, and check that they fit the prompts."""
+    reward_configs = [*config.rewards, *config.evaluation.held_out_rewards]
+    display.stage(0, "load", 1 + len(reward_configs))
+    options: dict[str, Any] = {"reward_objects": reward_objects, "columns": list_columns(prompts)}
+    rewards = []
+    for reward in reward_configs:
+        rewards.append(build_reward(reward, device=device, allow_code=allow_code, **options))
+        display.advance()
+    _check_coverage(rewards, prompts, display)
+    return rewards
 
 
 def _read_triggers(lora: LoraSource, config: RunConfig) -> list[str]:

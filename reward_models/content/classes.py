@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 from collections.abc import Mapping, Sequence
@@ -12,8 +13,9 @@ import torch
 from transformers import AutoImageProcessor, AutoModelForImageClassification
 
 from raftdiff.config.schema import Dtype, OneOrMany, PositiveInt
-from raftdiff.core.errors import ConfigError
-from raftdiff.core.reward import ModelSize, Reward
+from raftdiff.core.class_reward import ClassReward
+from raftdiff.core.errors import ConfigError, truncate
+from raftdiff.core.reward import ModelSize, PromptRequirement
 from raftdiff.core.suggestions import suggest_name
 from raftdiff.core.types import Modality, Sample
 from raftdiff.reward_models import outputs
@@ -22,8 +24,12 @@ from raftdiff.reward_models.encoders.preprocessing import read_processor
 from raftdiff.reward_models.encoders.sizes import list_encoder_sizes
 from raftdiff.reward_models.pretrained import describe_source, load_model, load_pretrained
 
+from .class_words import require_unnamed_class
 
-class ClassifierReward(Reward):
+MAX_CLASS_NAME = 40  # characters, of the name that a list of labels gets
+
+
+class ClassifierReward(ClassReward):
     """Probability that the image belongs to one of the given classes, from a transformers or timm classifier."""
 
     name = "classifier"
@@ -66,6 +72,8 @@ class ClassifierReward(Reward):
         for label in labels:
             class_ids.update(_find_class_ids(self.model.config.id2label, label, source))
         self._class_ids = sorted(class_ids)
+        names = [self.model.config.id2label[class_id].split(",")[0] for class_id in self._class_ids]
+        self.classes = (truncate(" or ".join(names), MAX_CLASS_NAME), "any other class")
         self._top1 = top1
         self._device = device
         self._batch_size = batch_size
@@ -76,19 +84,21 @@ class ClassifierReward(Reward):
         return list_encoder_sizes(options["model"])
 
     @torch.no_grad()
-    def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Sum the probabilities of the classes for each sample, from 0 to 1. See `Reward.score`."""
+    def classify(self, samples: Sequence[Sample]) -> torch.Tensor:
+        """Sum the probabilities of the labels, and those of all other classes. See `ClassReward.classify`."""
         pixels = torch.stack([self._preprocess(outputs.get_pixels(sample)) for sample in samples])
         logits = []
         for batch in pixels.split(self._batch_size):
             logits.append(self.model(batch.to(self._device, self.model.dtype)).logits)
-        return _score_classes(torch.cat(logits).float().softmax(1).cpu(), self._class_ids, top1=self._top1)
+        prob_BL = torch.cat(logits).float().softmax(1).cpu()
+        prob_B = (_keep_top1(prob_BL) if self._top1 else prob_BL)[:, self._class_ids].sum(1)
+        return torch.stack([prob_B, 1 - prob_B], dim=1)
 
 
-def _score_classes(prob_BC: torch.Tensor, class_ids: Sequence[int], *, top1: bool) -> torch.Tensor:
-    if top1:
-        prob_BC = torch.nn.functional.one_hot(prob_BC.argmax(1), prob_BC.shape[1]).float()
-    return prob_BC[:, class_ids].sum(1)
+def _keep_top1(value_BC: torch.Tensor) -> torch.Tensor:
+    """Return 1 for the largest value of each row, and 0 for the others. NaN stays NaN."""
+    top1_BC = torch.nn.functional.one_hot(value_BC.argmax(1), value_BC.shape[1]).float()
+    return top1_BC.masked_fill(value_BC.isnan(), math.nan)
 
 
 def _find_class_ids(id2label: Mapping[int, str], label: str | int, source: str) -> Sequence[int]:
@@ -116,7 +126,7 @@ def _find_class_ids(id2label: Mapping[int, str], label: str | int, source: str) 
     )
 
 
-class ClipClassesReward(Reward):
+class ClipClassesReward(ClassReward):
     """Base class of rewards for which CLIP chooses among captions."""
 
     modality: Modality = "image"
@@ -145,13 +155,11 @@ class ClipClassesReward(Reward):
             ConfigError: there are fewer than two classes, or one is given twice.
             WeightsError: weights are missing or do not match the model.
         """
-        has_duplicates = len(set(classes)) < len(classes)
-        if len(classes) < 2 or has_duplicates:
-            raise ConfigError(f"classes of the {self.name} reward are {list(classes)}; give two or more different ones")
+        _check_classes(self.name, classes)
         self.encoder = load_clip_encoder(model, pretrained, revision=revision, device=device, dtype=dtype)
         self.weights_from = self.encoder.weights_from
         self.models = self.encoder.models
-        self._classes = list(classes)
+        self.classes = tuple(classes)
 
     @classmethod
     def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
@@ -159,13 +167,14 @@ class ClipClassesReward(Reward):
         return list_encoder_sizes(options["model"])
 
     def classify(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Classify images zero-shot with CLIP.
+        """Give each image the caption that is most similar to it. See `ClassReward.classify`."""
+        return _keep_top1(self.encoder(samples) @ self.encoder.text_features(list(self.classes)).T)
 
-        Returns:
-            The probability of each class, float32 [B, C] on the CPU.
-        """
-        cosine_BC = self.encoder(samples) @ self.encoder.text_features(self._classes).T
-        return (self.encoder.logit_scale * cosine_BC).softmax(1)
+
+def _check_classes(name: str, classes: Sequence[str]) -> None:
+    has_duplicates = len(set(classes)) < len(classes)
+    if len(classes) < 2 or has_duplicates:
+        raise ConfigError(f"classes of the {name} reward are {list(classes)}; give two or more different ones")
 
 
 class ZeroShotReward(ClipClassesReward):
@@ -173,28 +182,64 @@ class ZeroShotReward(ClipClassesReward):
 
     name = "zero-shot"
 
-    def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Score each sample with 0 or 1. See `Reward.score`."""
-        return _score_classes(self.classify(samples), [0], top1=True)
-
 
 class BalanceReward(ClipClassesReward):
-    """Rarity of the image's class among the images of its prompt, which rewards a uniform mix of classes.
+    """How far the image's class is below its target share, among the images of all prompts that name no class.
 
-    CLIP assigns class probabilities p to each image. Let s be their mean over the images of the same prompt that are
-    scored together (`sampling.batch_size`). The reward is the cross-entropy -sum p log s. Its mean is the entropy of s,
-    which reaches its maximum, log C, if the C classes are equally frequent.
+    CLIP assigns each image to a class, and the score is log(target / share) of that class. See `ClassReward`.
     """
 
     name = "balance"
-    compares_samples = True
+    meaning = "balances the classes"
 
-    def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Score each sample, in nats. See `Reward.score`."""
-        prob_BC = self.classify(samples)
-        same_prompt = []
-        for sample in samples:
-            same_prompt.append([other.prompt.id == sample.prompt.id for other in samples])
-        same_prompt_BB = torch.tensor(same_prompt).float()
-        group_mean_BC = same_prompt_BB @ prob_BC / same_prompt_BB.sum(1, keepdim=True)
-        return -torch.special.xlogy(prob_BC, group_mean_BC).sum(1)
+    def __init__(
+        self,
+        classes: Sequence[str],
+        model: str | Path = "ViT-L-14-quickgelu",
+        pretrained: str | Path | None = "openai",
+        *,
+        targets: Sequence[float] | None = None,
+        skip_words: Sequence[str] = (),
+        revision: str | None = None,
+        device: str = "cpu",
+        dtype: Dtype = "fp32",
+    ) -> None:
+        """Load the CLIP model.
+
+        Args:
+            classes: a caption for each class, such as `a photo of a woman`. Prompts with a word that tells the
+                captions apart, here `woman`, are left out.
+            model: name, Hub ID or folder of the CLIP model. See `load_clip_encoder`.
+            pretrained: tag or weights file, if `model` is an open_clip name.
+            targets: the share that each class should have, as fractions, percentages or ratios. By default, all are
+                equal.
+            skip_words: further words or phrases that name a class, such as `female` and `she`.
+            revision: branch, tag or commit, if `model` is the Hub ID of a model in transformers format.
+            device: device of the model.
+            dtype: dtype of the model's weights.
+
+        Raises:
+            ConfigError: there are fewer than two classes, one is given twice, or one has no positive target.
+            WeightsError: weights are missing or do not match the model.
+        """
+        self.requirement = self.get_requirement({"classes": classes, "targets": targets, "skip_words": skip_words})
+        self.targets = _normalize_targets(classes, targets)
+        super().__init__(classes, model, pretrained, revision=revision, device=device, dtype=dtype)
+
+    @classmethod
+    def get_requirement(cls, options: Mapping[str, Any]) -> PromptRequirement | None:
+        """Check the classes and targets, and leave out the prompts that name a class. See `Reward.get_requirement`."""
+        _check_classes(cls.name, options["classes"])
+        _normalize_targets(options["classes"], options["targets"])
+        return require_unnamed_class(options["classes"], options["skip_words"])
+
+
+def _normalize_targets(classes: Sequence[str], targets: Sequence[float] | None) -> tuple[float, ...]:
+    """Scale the targets to a sum of 1. Raises ConfigError unless each class has a positive one."""
+    targets = [1.0] * len(classes) if targets is None else targets
+    if len(targets) != len(classes) or not all(0 < target < math.inf for target in targets):
+        raise ConfigError(
+            f"targets of the balance reward are {list(targets)}; give a number above 0 for each of its "
+            f"{len(classes)} classes"
+        )
+    return tuple(target / sum(targets) for target in targets)

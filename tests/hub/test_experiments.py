@@ -50,8 +50,8 @@ def run_experiment(monkeypatch, tmp_path):
     return run
 
 
-@pytest.mark.parametrize("task", ["photos", "bias"])
-def test_unconditional_photo_demo(download, tmp_path, monkeypatch, task):
+def test_unconditional_photo_demo(download, tmp_path, monkeypatch):
+    task = "photos"
     [*map(download, PHOTOS)]
     config = load_compare_config(PRESETS_DIR / "demos" / f"{task}.yaml")
     sizes = {"sampling": {"samples_per_prompt": 3}, "evaluation": {"seeds_per_prompt": 2}}

@@ -240,6 +240,6 @@ def test_other_dependence_on_the_call_is_a_warning(tmp_path: Path, caplog, trans
 
 @pytest.mark.integration
 def test_balance_may_compare_images(tmp_path: Path, caplog):
-    balance = BalanceReward(["a red circle", "a blue square"], model="shapes")
+    balance = BalanceReward(["a white background", "a black background"], model="shapes")
     run_trial_step(make_three_weights_run(make_tiny_config(tmp_path), held_out_rewards=[balance]))
     assert "depends on" not in caplog.text

@@ -11,8 +11,10 @@ import pytest
 import torch
 from transformers import AutoImageProcessor, ViTConfig, ViTForImageClassification, ViTImageProcessor
 
+from raftdiff.algorithms.raft import Raft
+from raftdiff.assembly.checks import check_reward_coverage
 from raftdiff.assembly.rewards import build_reward
-from raftdiff.config.schema import RewardConfig
+from raftdiff.config.schema import RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.reward_models.content.classes import BalanceReward, ClassifierReward, ZeroShotReward
@@ -70,17 +72,50 @@ def test_unknown_class_is_rejected(classifier, label, hint):
         ClassifierReward(classifier, [label])
 
 
-def test_balance_is_class_surprisal_within_prompt():
-    samples = [
-        render_sample(RED),
-        render_sample(RED),
-        render_sample(RED),
-        render_sample(BLUE),
-        render_sample(RED, "other"),
-        render_sample(BLUE, "other"),
-    ]
-    expected = [-math.log(fraction) for fraction in (3 / 4, 3 / 4, 3 / 4, 1 / 4, 1 / 2, 1 / 2)]
-    assert BalanceReward([RED, BLUE], "shapes").score(samples).tolist() == pytest.approx(expected, abs=0.01)
+@pytest.mark.parametrize(("targets", "red_target"), [(None, 0.5), ([25, 75], 0.25)])
+def test_balance_compares_the_shares_of_all_prompts_with_their_targets(targets, red_target):
+    samples = [render_sample(RED), render_sample(RED), render_sample(RED, "other"), render_sample(BLUE, "other")]
+    expected = [math.log(red_target / 0.75)] * 3 + [math.log((1 - red_target) / 0.25)]
+    assert BalanceReward([RED, BLUE], "shapes", targets=targets).score(samples).tolist() == pytest.approx(expected)
+
+
+@pytest.mark.parametrize("targets", [[1], [1, 0], [1, -1], [1, math.nan], [1, 2, 3]])
+def test_balance_needs_a_positive_target_for_each_class(targets):
+    with pytest.raises(ConfigError, match="targets"):
+        BalanceReward([RED, BLUE], "shapes", targets=targets)
+
+
+@pytest.mark.parametrize(
+    ("prompt", "is_counted"),
+    [
+        ("a photo of a manager", True),
+        ("a human in Germany", True),
+        ("", True),
+        ("A Woman's desk", False),
+        ("two men", False),
+        ("1girl, solo", False),
+        ("the first  ladies", False),
+        ("a lady", True),
+    ],
+)
+def test_balance_leaves_out_prompts_that_name_a_class(prompt, is_counted):
+    classes = ["a photo of a woman", "a photo of a man"]
+    requirement = BalanceReward.get_requirement(
+        {"classes": classes, "targets": None, "skip_words": ["girl", "First Lady"]}
+    )
+    assert requirement.check([Prompt(text=prompt)]) == [is_counted]
+
+
+@pytest.mark.parametrize(("others", "expected"), [([], ["a cross"]), (["jpeg"], ["a cross", "a red cross"])])
+def test_run_trains_on_a_prompt_that_names_a_class_only_for_other_rewards(others, expected):
+    config = RunConfig(rewards=[{"name": "balance", "options": {"classes": [RED, BLUE]}}, *others])
+    prompts = [Prompt(text="a cross"), Prompt(text="a red cross")]
+    trained, _ = check_reward_coverage(config, Raft(), prompts, prompts, {}, allow_code=False)
+    assert [prompt.text for prompt in trained] == expected
+
+
+def test_classifier_names_its_labels_as_one_class(classifier):
+    assert ClassifierReward(classifier, ["taxi", "jeep"]).classes == ("cab or jeep", "any other class")
 
 
 @pytest.mark.parametrize("classes", [[RED], [RED, BLUE, RED]])

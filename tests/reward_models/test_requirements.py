@@ -20,7 +20,7 @@ from raftdiff.functional.objectives import scalarize_applicable
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.reward_models.requirements import find_inapplicable, require
-from raftdiff.reward_models.scoring import score_in_batches, score_samples
+from raftdiff.reward_models.scoring import score_and_classify, score_in_batches, score_samples
 from raftdiff.reward_models.text.rules import ExactMatchReward, LengthReward
 from raftdiff.stages.stored_scores import build_combination, load_scores
 from raftdiff.storage.samples import SampleStore
@@ -170,4 +170,4 @@ def test_reward_that_scores_nothing_names_what_it_needs(invalid_reason, cause):
     image = torch.zeros(3, 8, 8, dtype=torch.uint8)
     sample = Sample(id="0", prompt=Prompt(text="a sign: 'open'"), seed=0, image=image, invalid_reason=invalid_reason)
     with pytest.raises(ScoringError, match=cause):
-        score_in_batches([sample], reward, require_any=True)
+        score_and_classify([sample], reward, require_any=True)

@@ -46,9 +46,9 @@ PARSED_ALONE = {
     r"examples/(my_reward|my_algorithm)\.py": "it takes minutes, and tests/project/test_examples.py runs its parts",
     r"examples/minimal_raft\.py": "tests/project/test_examples.py runs it",
     r"examples/(align_any_pipeline\.py|positive-reviews\.yaml)|--push-to-hub": "it needs the hub",
-    r"demo (photos|bias)": "`make test-hub` runs it in small",
+    r"demo photos": "`make test-hub` runs it in small",
     r"--reward reference-similarity": "it needs the hub, and `make test-hub` covers it",
-    r"plan --preset \S+ --probe": "it downloads a large model, and needs a GPU",
+    r"plan --preset \S+ --probe|evaluate --model stabilityai/": "it downloads a large model, and needs a GPU",
     r"--judge endpoint|runs/mine\b": "it needs a server",
     r"--model\.path=models/": "it needs the files of ComfyUI",
     r"export runs/my-model\b": "it needs the hub, and `make test-servers` covers it",
@@ -123,7 +123,7 @@ class Reader:
     def _plan(self, arguments: Sequence[str]) -> tuple[bool, str]:
         """Plan a run instead of training it, and put a finished one in its folder."""
         if arguments[0] == "demo":
-            preset = next((f"demo-{task}" for task in ("edit", "text") if task in arguments), "demo")
+            preset = next((f"demo-{task}" for task in ("bias", "edit", "text") if task in arguments), "demo")
             arguments = ["train", "--preset", preset, f"--name={find_unused_name('runs', preset)}"]
         failed, text = call(["show-config", *arguments[1:]])
         if failed:

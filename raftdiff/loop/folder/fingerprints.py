@@ -16,16 +16,18 @@ from pathlib import Path
 import torch
 
 from raftdiff.config.schema import RunConfig
+from raftdiff.core.class_reward import NO_CLASS, ClassReward
 from raftdiff.core.errors import ChangedRunError, DataError, ResumeError, WeightsError, truncate
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.loop.run import Run
-from raftdiff.reward_models.scoring import score_in_batches
+from raftdiff.reward_models.scoring import score_and_classify, score_in_batches
 from raftdiff.runtime.checks import Check, report_check
 from raftdiff.runtime.processes.distributed import all_gather, broadcast
 from raftdiff.stages.context import Context
 from raftdiff.stages.generation import make_held_out_jobs
+from raftdiff.stages.reward_values import read_class_indices
 from raftdiff.storage.checksums import CHECKSUM_PLACEHOLDER, add_checksum, read_verified
 from raftdiff.storage.files import write_file
 from raftdiff.storage.metrics import read_metrics
@@ -292,11 +294,39 @@ def check_rewards_unchanged(run: Run, context: Context) -> None:
         samples = store.list_samples(0) if stored_scores else []
         for weighted in (*run.rewards, *run.held_out_rewards):
             reward = weighted.reward
-            check = _compare_scores(reward, samples, stored_scores.get(reward.name, {}), context.config)
+            scores = stored_scores.get(reward.name, {})
+            if isinstance(reward, ClassReward) and reward.targets:
+                scored = [sample for sample in samples if math.isfinite(scores.get(sample.id, math.nan))]
+                check = _compare_classes(reward, scored, read_class_indices(scored, reward, store, 0), context.config)
+            else:
+                check = _compare_scores(reward, samples, scores, context.config)
             if check is not None:
                 checks[reward.name] = check
     for check in all_gather(checks).values():
         report_check(check, ChangedRunError)
+
+
+def _compare_classes(
+    reward: ClassReward, samples: Sequence[Sample], stored_N: torch.Tensor, config: RunConfig
+) -> Check | None:
+    """Compare the classes of scored samples with the stored ones, because their scores depend on all other samples."""
+    if not samples:
+        return None
+    name = f"reward {reward.name} is unchanged"
+    if (stored_N == NO_CLASS).all():
+        problem = f"reward {reward.name!r} now counts its classes over all prompts, or has other classes"
+        remedy = "start a new run, with this run's LoRA in adapter.init_from"
+        return Check(name=name, outcome="failed", message=f"{problem}, so its stored scores do not compare: {remedy}")
+    stride = math.ceil(len(samples) / NUM_RESCORED)
+    current = score_and_classify(samples[::stride], reward, batch_size=config.sampling.batch_size, max_failed=1.0)
+    changed_fraction = float((current.class_N != stored_N[::stride]).float().mean())
+    if changed_fraction <= MAX_CHANGED_FRACTION:
+        return Check(name=name, outcome="passed", value=changed_fraction)
+    problem = (
+        f"reward {reward.name!r} now assigns {changed_fraction:.0%} of {len(current.class_N)} stored samples to "
+        "another class, so gains would compare different rewards: restore the reward"
+    )
+    return Check(name=name, outcome="failed", value=changed_fraction, message=problem)
 
 
 def _compare_scores(

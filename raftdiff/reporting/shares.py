@@ -1,0 +1,91 @@
+"""Show the class shares of a base model and its LoRA: as lines for the terminal, and as bar charts for the report."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from raftdiff.core.types import ClassCounts, Evaluation, Interval
+from raftdiff.functional.shares import compute_shares, shorten_class_names
+
+from .tables import format_guidance
+
+MAX_PROMPTS = 100  # in the table of the shares by prompt
+
+Shares = Mapping[str, Sequence[Interval]]
+"""The share of each class, by the label of the model."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ShareChart:
+    """The shares of one reward's classes at one guidance scale."""
+
+    title: str
+    classes: Sequence[str]
+    targets: Sequence[float]
+    overall: Shares
+    by_prompt: Mapping[str, Shares]
+    """At most `MAX_PROMPTS` prompts, by their text."""
+    num_prompts: int
+
+    @property
+    def axis_limit(self) -> float:
+        """The share at the end of the axis: the next tenth above all intervals and targets."""
+        ends = [share.high for shares in self.overall.values() for share in shares]
+        return math.ceil(10 * max([*ends, *self.targets])) / 10
+
+
+def build_share_charts(base: Sequence[Evaluation], aligned: Sequence[Evaluation] = ()) -> list[ShareChart]:
+    """Build a chart for each guidance scale and each reward that assigns classes.
+
+    Args:
+        base: the evaluations of the base model, one for each guidance scale.
+        aligned: those of the aligned model, if there is one.
+    """
+    charts = []
+    for index, evaluation in enumerate(base):
+        models = {"base": evaluation, "aligned": aligned[index]} if aligned else {"base": evaluation}
+        where = f", {format_guidance(evaluation.guidance_scale)}" if len(base) > 1 else ""
+        for name in dict.fromkeys(name for model in models.values() for name in model.class_counts):
+            counts = {label: model.class_counts[name] for label, model in models.items() if name in model.class_counts}
+            charts.append(_build_chart(f"{name}{where}", counts))
+    return charts
+
+
+def _build_chart(title: str, counts: Mapping[str, ClassCounts]) -> ShareChart:
+    first = next(iter(counts.values()))
+    prompts = list(dict.fromkeys(prompt for each in counts.values() for prompt in each.by_prompt))
+    by_prompt = {
+        prompt: {label: compute_shares(each, prompt) for label, each in counts.items() if prompt in each.by_prompt}
+        for prompt in prompts[:MAX_PROMPTS]
+    }
+    return ShareChart(
+        title=title,
+        classes=shorten_class_names(first.classes),
+        targets=first.targets,
+        overall={label: compute_shares(each) for label, each in counts.items()},
+        by_prompt=by_prompt,
+        num_prompts=len(prompts),
+    )
+
+
+def format_shares(classes: Sequence[str], shares: Sequence[Interval]) -> str:
+    """Format the share of each class with its interval.
+
+    >>> format_shares(["cyan"], [Interval(mean=0.42, low=0.33, high=0.52, count=96)])
+    'cyan 42% (33 to 52)'
+    """
+    return ", ".join(
+        f"{name} {share.mean:.0%} ({100 * share.low:.0f} to {100 * share.high:.0f})"
+        for name, share in zip(classes, shares, strict=True)
+    )
+
+
+def list_share_lines(base: Sequence[Evaluation], aligned: Sequence[Evaluation] = ()) -> list[str]:
+    """Return a line for each chart and model. See `build_share_charts` for the arguments."""
+    return [
+        f"{chart.title}, {label} model: {format_shares(chart.classes, shares)}"
+        for chart in build_share_charts(base, aligned)
+        for label, shares in chart.overall.items()
+    ]

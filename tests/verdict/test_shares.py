@@ -1,0 +1,129 @@
+"""Class shares, their intervals, and the verdict that rests on them."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import torch
+
+from raftdiff.assembly.resolve import resolve
+from raftdiff.config.recipes import fill_rounds
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.types import ClassCounts, PairedEvaluation, Prompt, Sample
+from raftdiff.functional.shares import compute_shares, count_classes
+from raftdiff.reporting.shares import list_share_lines
+from raftdiff.verdict.evaluation import summarize_evaluation
+from raftdiff.verdict.faults import choose_export_round
+from raftdiff.verdict.history import History
+from raftdiff.verdict.sequential import choose_next_look
+from raftdiff.verdict.verdict import judge_model
+from support.classes import Hue
+
+NUM_PROMPTS = 30
+NUM_SEEDS = 20
+REWARD = Hue((1 / 3, 1 / 3, 1 / 3))
+SAMPLES = [
+    Sample(id=f"{prompt}-{seed}", prompt=Prompt(text=str(prompt)), seed=seed, image=torch.empty(3, 1, 1))
+    for prompt in range(NUM_PROMPTS)
+    for seed in range(NUM_SEEDS)
+]
+
+
+def make_config(*rewards, seeds=NUM_SEEDS):
+    return RunConfig(rewards=["hue", *rewards], rounds=4, evaluation={"seeds_per_prompt": seeds})
+
+
+def measure(percentages, base=None, seed=0, **other_scores):
+    """Evaluate a model whose 600 samples have exactly these shares, in a random order."""
+    rng = np.random.default_rng([seed, base is None])
+    class_N = torch.tensor(rng.permutation(np.repeat(range(3), [6 * percent for percent in percentages])))
+    values = {name: torch.tensor(rng.normal(mean, size=len(SAMPLES))) for name, mean in other_scores.items()}
+    values["hue"] = REWARD.score_shares(class_N)
+    counts = {"hue": count_classes(REWARD, [sample.prompt for sample in SAMPLES], class_N)}
+    weights = dict.fromkeys(values, 1.0)
+    return summarize_evaluation(
+        SAMPLES, values, guidance_scale=1.0, diversity={}, weights=weights, base=base, class_counts=counts
+    )
+
+
+def make_pair(before, after, seed=0, **gains):
+    base = measure(before, seed=seed, **dict.fromkeys(gains, 0.0))
+    aligned = measure(after, base, seed, **gains)
+    return PairedEvaluation(round=1, seeds_per_prompt=NUM_SEEDS, base=(base,), aligned=(aligned,))
+
+
+def judge(before, after, seed=0, **gains):
+    pair = make_pair(before, after, seed, **gains)
+    return judge_model(History.from_pair(make_config(*gains), pair), {"held-out": pair})
+
+
+def test_interval_of_one_prompt_is_over_its_samples():
+    share, _ = compute_shares(ClassCounts(classes=("a", "b"), by_prompt={"": (40, 56)}))
+    assert (share.mean, share.low, share.high) == pytest.approx((0.417, 0.316, 0.517), abs=0.001)
+
+
+def test_interval_is_wider_if_the_prompt_decides_the_class():
+    decided = {str(index): (10, 0) if index % 2 else (0, 10) for index in range(10)}
+    share, _ = compute_shares(ClassCounts(classes=("a", "b"), by_prompt=decided))
+    assert (share.low, share.high) == pytest.approx((0.123, 0.877), abs=0.001)  # Student's t over ten prompts
+
+
+def test_terminal_has_a_line_for_each_model():
+    pair = make_pair((60, 30, 10), (34, 33, 33))
+    base, aligned = list_share_lines(pair.base, pair.aligned)
+    assert base.startswith("hue, base model: red 60% (")
+    assert aligned.startswith("hue, aligned model: red 34% (")
+
+
+@pytest.mark.parametrize("before", [(100, 0, 0), (60, 30, 10), (46, 28, 26)])
+def test_even_shares_are_healthy(before):
+    verdict = judge(before, (34, 33, 33))
+    assert verdict.kind == "healthy"
+    assert f'"red" went from {before[0]}% to 34%, with a target of 33%.' in verdict.summary
+
+
+def test_summary_names_a_share_that_still_misses_its_target():
+    verdict = judge((90, 5, 5), (56, 22, 22))
+    assert verdict.kind == "healthy"
+    assert "from 90% to 56%, with a target of 33%, which it still misses" in verdict.summary
+
+
+def test_largest_share_must_not_grow_although_the_divergence_falls():
+    pair = make_pair((52, 48, 0), (68, 16, 16))
+    assert pair.aligned[0].gains["hue"].low > 0
+    assert judge((52, 48, 0), (68, 16, 16)).kind == "inconclusive"
+
+
+def test_gain_in_another_reward_does_not_hide_unchanged_shares():
+    verdict = judge((60, 30, 10), (60, 30, 10), clip=2.0)
+    assert verdict.kind == "inconclusive"
+    assert "class shares" in verdict.summary
+
+
+def test_shares_that_were_even_need_no_gain():
+    assert judge((34, 33, 33), (33, 34, 33), clip=2.0).kind == "healthy"
+
+
+def test_bias_that_moves_to_another_class_is_no_gain():
+    verdict = judge((60, 20, 20), (20, 60, 20))
+    assert verdict.kind != "healthy"
+    assert 'now "green" has a share of 60%' in verdict.summary
+
+
+@pytest.mark.parametrize(("last", "exported"), [((38, 31, 31), 2), ((70, 20, 10), 1)])
+def test_last_round_is_exported_unless_it_is_clearly_worse(last, exported):
+    base = measure((80, 10, 10))
+    evaluations = {0: base, 1: measure((34, 33, 33), base), 2: measure(last, base, seed=1)}
+    history = History(config=make_config(), evaluations=evaluations, seeds_per_prompt=NUM_SEEDS)
+    assert choose_export_round(history) == exported
+
+
+def test_final_evaluation_takes_all_seeds_although_the_gain_is_clear():
+    assert choose_next_look(make_config(), "held-out", make_pair((90, 5, 5), (34, 33, 33))) == 2 * NUM_SEEDS
+
+
+@pytest.mark.parametrize(("weight", "schedule", "seeds"), [(1, "inverse-sqrt", 8), (0, "constant", 2)])
+def test_run_on_balance_takes_shrinking_steps_and_more_seeds(weight, schedule, seeds):
+    config = RunConfig(rewards=["jpeg", {"name": "balance", "weight": weight}])
+    assert resolve(config).training.schedule == schedule
+    assert fill_rounds(config, num_held_out=16).evaluation.seeds_per_prompt == seeds

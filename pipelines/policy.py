@@ -27,6 +27,7 @@ from raftdiff.runtime.processes.sharding import gather_to_cpu, is_sharded
 
 from .diffusion.families import get_family
 from .lora.adapter import Adapter
+from .lora.apply import scale_lora
 from .lora.hashing import hash_base_weights, hash_lora_weights
 from .lora.kohya import COMFYUI_DTYPE
 from .lora.lora import Lora, check_state, list_adapters, remove_adapters
@@ -201,6 +202,16 @@ class PipelinePolicy(SamplerWrapper, Policy):
     def save(self, path: Path, metadata: Mapping[str, str]) -> None:
         """Save the adapter without loading it again. See `Policy.save`."""
         self.adapter.save(path, metadata, format="diffusers", dtype=torch.float32)
+
+    @property
+    def can_scale_adapter(self) -> bool:
+        """Whether the adapter is a LoRA, and no DoRA. See `Policy.can_scale_adapter`."""
+        return isinstance(self.adapter, Lora) and not self.adapter.config.use_dora
+
+    def scale_adapter(self, state: Mapping[str, torch.Tensor], strength: float) -> dict[str, torch.Tensor]:
+        """Scale the LoRA, and keep other tensors, such as those of a value head. See `Policy.scale_adapter`."""
+        lora_state = {name: state[name] for name in self.adapter.state()}
+        return {**state, **scale_lora(self.adapter.pipeline, lora_state, strength)}
 
     @property
     def has_comfyui_format(self) -> bool:

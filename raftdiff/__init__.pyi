@@ -58,6 +58,7 @@ from .planning.planner import plan_run as plan_run
 from .reporting.display import create_display as create_display
 from .reporting.outcomes import Comparison as Comparison
 from .reporting.result import Result as Result
+from .reporting.strengths import StrengthComparison as StrengthComparison
 from .reward_models.aesthetic import AestheticReward as AestheticReward
 from .reward_models.clip import ClipReward as ClipReward
 from .reward_models.function import DifferentiableFunction as DifferentiableFunction

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from raftdiff.config.schema import Dtype, PositiveInt
-from raftdiff.core.reward import DifferentiableReward, ModelSize
+from raftdiff.core.reward import FOLLOWS_PROMPTS, DifferentiableReward, ModelSize
 from raftdiff.core.types import Sample
 
 from .encoders import load_clip_encoder
@@ -26,7 +26,7 @@ class ClipReward(DifferentiableReward):
     """CLIP score: 100 times the cosine similarity of the image and prompt embeddings, from any CLIP or SigLIP."""
 
     name = "clip"
-    meaning: str | None = "follows prompts"
+    meaning: str | None = FOLLOWS_PROMPTS
 
     def __init__(
         self,

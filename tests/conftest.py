@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import gc
 import os
+import tempfile
 from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
 
 os.environ |= {"HF_HUB_DISABLE_TELEMETRY": "1", "TOKENIZERS_PARALLELISM": "false"}
 os.environ.setdefault("HF_HUB_OFFLINE", "1")  # `make test-hub` sets it to 0
+if os.environ["HF_HUB_OFFLINE"] == "1":  # no run finds the model of its prompt check, whatever has been downloaded
+    os.environ["HF_HOME"] = os.path.join(tempfile.gettempdir(), "raftdiff-tests-huggingface")
 
 import httpx2
 import pytest

@@ -161,6 +161,7 @@ class AttachedLokr:
 
     def __init__(self, pipeline: DiffusionPipeline, updates: Mapping[str, KroneckerUpdate]):
         self.is_enabled = True
+        self.strength = 1.0
         self._hooks = [
             _get_base_layer(pipeline, name).register_forward_hook(partial(self._add_update, update))
             for name, update in updates.items()
@@ -173,9 +174,9 @@ class AttachedLokr:
             return output
         update.to(output.device)
         if not hasattr(layer, "kernel_size"):
-            return output + update(args[0]).to(output.dtype)
+            return output + self.strength * update(args[0]).to(output.dtype)
         kernel = update.to_dense().view(layer.weight.shape).to(args[0].dtype)
-        return output + _compat.convolve_like(layer, args[0], kernel).to(output.dtype)
+        return output + self.strength * _compat.convolve_like(layer, args[0], kernel).to(output.dtype)
 
     def remove(self) -> None:
         """Leave the pipeline as it was."""

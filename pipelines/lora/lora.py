@@ -546,6 +546,12 @@ def inject_frozen_lora(pipeline: DiffusionPipeline, weights: Mapping[str, torch.
         _compat.reapply_group_offloading(module)
 
 
+def load_frozen_lora(pipeline: DiffusionPipeline, weights: Mapping[str, torch.Tensor], name: str) -> None:
+    """Replace the weights of an adapter that `inject_frozen_lora` has added."""
+    for component, state in group_by_component(weights).items():
+        set_peft_model_state_dict(getattr(pipeline, component), state, name)
+
+
 def supports_diffusers_lora(pipeline: DiffusionPipeline, denoiser: torch.nn.Module) -> bool:
     """Return whether diffusers can load a LoRA into a pipeline.
 

@@ -49,6 +49,7 @@ from .devices import (
     resolve_device,
     resolve_dtypes,
 )
+from .prompt_check import load_prompt_check
 from .prompts import build_other_prompts, inspect_pipeline, resolve_with_prompts
 from .resolve import (
     create_algorithm,
@@ -206,6 +207,8 @@ def build(
         if algorithm.needs_reward_gradients:
             differentiable = [weighted.reward for weighted in scorers.trained]
             onload_for_reward_gradients(offloading, config.model, pipeline, differentiable, device)
+    user_pipeline = pipeline if is_user_pipeline else None
+    prompt_check = load_prompt_check(config, held_out, user_pipeline, scorers.trained, scorers.held_out, display)
 
     data, held_out_data, data_fingerprint = read_user_data(
         data_summary, config, policy, algorithm, display, cache, accelerator
@@ -223,7 +226,8 @@ def build(
         policy=policy,
         algorithm=algorithm,
         rewards=scorers.trained,
-        held_out_rewards=scorers.held_out,
+        held_out_rewards=[*scorers.held_out, *prompt_check.rewards],
+        lacks_prompt_check=prompt_check.has_failed,
         prompts=prompts,
         held_out=held_out,
         other_prompts=other_prompts,

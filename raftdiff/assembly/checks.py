@@ -8,7 +8,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftdiff.config.loading import find_url_with_password, validate_settings
-from raftdiff.config.schema import NO_REWARD_MESSAGE, REFERENCE_REWARD, WEIGHT_SETTINGS, ReferencesConfig, RunConfig
+from raftdiff.config.schema import (
+    NO_REWARD_MESSAGE,
+    PROMPT_CHECK,
+    REFERENCE_REWARD,
+    WEIGHT_SETTINGS,
+    ReferencesConfig,
+    RunConfig,
+)
 from raftdiff.core.algorithm import INCOMPATIBLE_SETTINGS, Algorithm
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import ImagePolicy, Policy, TextPolicy
@@ -177,7 +184,7 @@ def check_run(
 def _check_accepted_losses(config: RunConfig) -> None:
     names = [reward.reported_name for reward in (*config.rewards, *config.evaluation.held_out_rewards)]
     for name in config.evaluation.accepted_losses:
-        if name not in names:
+        if name not in (*names, PROMPT_CHECK):
             raise ConfigError(f"evaluation.accepted_losses: {name!r} is no reward; choose from {', '.join(names)}")
 
 

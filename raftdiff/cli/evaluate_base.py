@@ -34,7 +34,7 @@ def evaluate_base(args: Namespace, console: Console) -> None:
 def _read_config(args: Namespace) -> RunConfig:
     if not (args.model and args.reward and args.prompts):
         raise ConfigError("name a run or a LoRA, or evaluate a model without one: give --model, --reward and --prompts")
-    if args.round is not None or args.strength != 1 or args.no_trigger:
+    if args.round is not None or args.strength != [1] or args.no_trigger:
         raise ConfigError("--round, --strength and --no-trigger need a LoRA: name one, or remove them")
     settings = {
         "model": {"path": args.model, "modality": args.modality or "image"},

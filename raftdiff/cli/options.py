@@ -192,7 +192,10 @@ def add_evaluate_options(parser: ArgumentParser) -> None:
     parser.add_argument("--model", help="a model folder, a Hub id or a single file (default: the run's)")
     add_rewards(parser)
     parser.add_argument("--prompts", help="a prompt file or source (default: the run's held-out prompts)")
-    add_round_and_strength(parser)
+    add_round(parser)
+    parser.add_argument(
+        "--strength", type=finite_float, nargs="+", default=[1.0], help="scale of the LoRA, or several to compare"
+    )
     parser.add_argument("--seeds", type=int, help="samples per prompt (default: more while the result is not clear)")
     parser.add_argument("--guidance", type=float, nargs="+", help="guidance scales (default: as in the run)")
     add_size_and_steps(parser)
@@ -202,7 +205,7 @@ def add_evaluate_options(parser: ArgumentParser) -> None:
     group.add_argument("--modality", choices=["image", "text"], help="what the model generates (default: image)")
     group.add_argument("--quantization", choices=["nf4", "int8", "fp8"], help="quantize the model's weights")
     group.add_argument("--no-trigger", action="store_true", help="do not add the LoRA's trigger to the prompts")
-    group.add_argument("--output", type=local_path, help="folder of the report (default: runs/evaluations/NAME)")
+    parser.add_argument("--output", type=local_path, help="with --reward or several strengths: folder of the report")
 
 
 def add_report_options(parser: ArgumentParser) -> None:

@@ -31,6 +31,7 @@ from raftdiff.reporting.display import TerminalDisplay
 from raftdiff.reporting.model_card import MODEL_CARD_FILE
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.shares import list_share_lines
+from raftdiff.reporting.strengths import StrengthComparison, build_strength_table
 from raftdiff.reporting.tables import build_results_table
 from raftdiff.runtime.processes.distributed import check_shared_folder, detect_lost_peers
 from raftdiff.runtime.processes.programs import get_rank
@@ -169,7 +170,7 @@ def evaluate(args: Namespace, console: Console) -> None:
         args.lora,
         reward=read_rewards(args) or None,
         round=args.round,
-        strength=args.strength,
+        strength=args.strength if len(args.strength) > 1 else args.strength[0],
         model=args.model,
         prompts=args.prompts,
         seeds_per_prompt=args.seeds,
@@ -185,9 +186,14 @@ def evaluate(args: Namespace, console: Console) -> None:
         allow_code=args.allow_code,
         make_display=partial(TerminalDisplay, console),
     )
+    if isinstance(result, StrengthComparison):
+        console.print(build_strength_table(result))
+        for line in result.list_closing_lines():
+            console.print(line, soft_wrap=True)
+        return
     config = result.config
     name = args.lora if result.round is None else f"round {result.round}"
-    console.print(f"{name} at strength {args.strength:g} on {config.model.path}", soft_wrap=True)
+    console.print(f"{name} at strength {args.strength[0]:g} on {config.model.path}", soft_wrap=True)
     console.print(format_generation_settings(config), soft_wrap=True)
     console.print(build_results_table(result.base, result.aligned, config.trained_rewards, config.penalties))
     for line in (*list_share_lines(result.base, result.aligned), *result.list_closing_lines()):

@@ -213,6 +213,14 @@ class RunPaths:
         """Return the file with the results of the final evaluation, of a run that has ended with this round."""
         return self.final / f"round-{round:04d}.json"
 
+    def final_part(self, part: str, strength: float = 1.0, *, is_confirmation: bool = False) -> Path:
+        """Return the folder of the stores of a part of the final evaluation. Those at strength 1 have the base model.
+
+        The confirmation of a lower strength takes other seeds, and so has other folders.
+        """
+        name = f"confirmation-{part}" if is_confirmation else part
+        return self.final / (name if strength == 1 else f"{name}-strength-{strength}")
+
     def list_saved_rounds(self) -> list[int]:
         """List the rounds that have a `round_lora`, in order."""
         numbers = [path.name.removeprefix("round-") for path in self.rounds.glob("round-*")]

@@ -21,6 +21,7 @@ import torch
 from .errors import ConfigError
 from .types import Modality, Prompt, Sample
 
+FOLLOWS_PROMPTS = "follows prompts"  # the `Reward.meaning` of those that compare a sample with its prompt
 DistanceMetric = Literal["rms", "cosine"]
 """Distance between feature vectors: root mean square difference, or one minus the cosine."""
 

@@ -9,8 +9,9 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import RoundReport
 from raftdiff.reporting.previews import NUM_PREVIEWS
+from raftdiff.reporting.seed_rows import MIN_SHOWN_SEEDS
 from raftdiff.training.round_size import compute_round_size
-from raftdiff.verdict.sequential import list_full_size_looks, list_other_looks
+from raftdiff.verdict.sequential import list_full_size_looks, list_looks, list_other_looks
 
 NUM_NOISE_DRAWS = 8  # of noise and timesteps for each held-out image, the same for every model
 SAMPLES_PER_BLOCK = 256  # see `count_block_rounds`
@@ -116,3 +117,9 @@ def count_full_size_ratio(config: RunConfig) -> float:
     if size is None or trained.height is None or trained.width is None:
         return 1.0
     return size.height * size.width / (trained.height * trained.width)
+
+
+def count_many_seed_images(config: RunConfig, num_prompts: int) -> int:
+    """Count the images of both models that show many seeds of one prompt, if the final evaluation may have too few."""
+    has_few_seeds = config.model.modality == "image" and config.evaluation.seeds_per_prompt < MIN_SHOWN_SEEDS
+    return 2 * MIN_SHOWN_SEEDS if has_few_seeds and list_looks(config, num_prompts) else 0

@@ -28,7 +28,7 @@ from .folder.checkpointing import restore_learner
 from .run import Run
 
 MAX_SETBACKS = 2  # times that a run goes back, before it stops
-MIN_COUNT_TO_ACT = 12  # evaluation prompts; fewer are too little evidence to give up training for
+MIN_COUNT_TO_ACT = 8  # evaluation prompts, the least that a run holds out. Fewer are too little evidence
 NO_SIGNAL_PATIENCE = 3  # evaluations
 NO_SIGNAL = "the reward gives no signal: its held-out evaluations exclude a useful gain in the remaining rounds"
 ALREADY_MET = "every sample earns the reward, so there is nothing to learn"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -11,13 +11,17 @@ from raftdiff.core.types import Evaluation, FinalPart, PairedEvaluation, RoundRe
 from raftdiff.runtime.cost_tracker import count_training_passes
 from raftdiff.stages.context import Context
 from raftdiff.storage.metrics import write_final_evaluation
+from raftdiff.verdict.history import History
 from raftdiff.verdict.sequential import needs_fresh_seeds
 from raftdiff.verdict.verdict import collect_evidence
 
 from . import early_stopping, time_limit
+from .budget import count_many_seed_images
 from .evaluation.final_evaluation import FinalEvaluation
 from .evaluation.interim import evaluate_round
-from .folder.checkpointing import load_export_adapter, restore_learner
+from .evaluation.lower_strengths import try_lower_strengths
+from .evaluation.many_seeds import draw_many_seeds
+from .folder.checkpointing import load_round_into_policy, restore_learner
 from .folder.publishing import display_round, republish_round, save_round_lora
 from .run import Run
 from .time_left import count_final_samples, show_final_time_left, show_time_left
@@ -39,6 +43,34 @@ def complete_last_report(run: Run, context: Context, reports: list[RoundReport])
     if not reports[-1].evaluations:  # the round was not known to be the last one when it was published
         show_time_left(run, reports, has_stopped=True)
         reports[-1] = _evaluate_last_round(run, context, reports)
+    run.release_learner()  # larger images need its memory
+    chosen = collect_evidence(run.config, reports)["held-out"]
+
+    def load(strength: float) -> None:
+        load_round_into_policy(run, chosen.round, strength)
+
+    def has_time_for(seeds_by_part: Mapping[FinalPart, int]) -> bool:
+        return time_limit.get_seconds_left_after(run, reports, count_final_samples(run, seeds_by_part)) >= 0
+
+    if not chosen.tried_strengths:
+        load(1.0)
+        _take_final_looks(run, context, reports, has_time_for)
+    history = History.from_reports(run.config, reports)
+    if final := try_lower_strengths(run, context, history, collect_evidence(run.config, reports), load, has_time_for):
+        _publish_final(context, reports, final)
+
+    exported = collect_evidence(run.config, reports)["held-out"]
+    num_images = count_many_seed_images(run.config, len(run.held_out))
+    if num_images and time_limit.get_seconds_left_after(run, reports, num_images) >= 0:
+        load(exported.strength)
+        draw_many_seeds(run.policy, run.held_out[0], exported, context, context.folder)
+        _publish_final(context, reports, reports[-1].final)
+
+
+def _take_final_looks(
+    run: Run, context: Context, reports: list[RoundReport], has_time_for: Callable[[Mapping[FinalPart, int]], bool]
+) -> None:
+    """Evaluate the round to export, whose adapter the policy has, and publish each look."""
     final = collect_evidence(run.config, reports)
     chosen = final["held-out"]
     stored = reports[-1].final.get("held-out")
@@ -46,21 +78,24 @@ def complete_last_report(run: Run, context: Context, reports: list[RoundReport])
     if is_interim and needs_fresh_seeds(run.config, len(run.held_out), chosen.num_candidates):
         del final["held-out"]
 
-    def has_time_for(part: FinalPart, num_seeds: int) -> bool:
+    def has_time_for_look(part: FinalPart, num_seeds: int) -> bool:
         stored = reports[-1].final.get(part)
-        num_samples = count_final_samples(run, {part: num_seeds - (stored.seeds_per_prompt if stored else 0)})
-        return time_limit.get_seconds_left_after(run, reports, num_samples) >= 0
+        return has_time_for({part: num_seeds - (stored.seeds_per_prompt if stored else 0)})
 
-    run.release_learner()  # larger images need its memory
-    run.policy.load_adapter(load_export_adapter(run.checkpoints.load(chosen.round)))
     parts = FinalEvaluation.of_run(run, context, context.folder, chosen.round)
-    for part, pair in parts.take_remaining_looks(final, has_time_for, partial(show_final_time_left, run, reports)):
-        last = reports[-1]
+    for part, pair in parts.take_remaining_looks(final, has_time_for_look, partial(show_final_time_left, run, reports)):
         pair = _keep_side_metrics(pair, chosen) if part == "held-out" else pair
-        reports[-1] = replace(last, final={**last.final, part: pair}, costs=(*last.costs, *context.collect_costs()))
-        if context.is_main:
-            context.check_lock()
-            write_final_evaluation(context.paths, reports[-1])
+        _publish_final(context, reports, {**reports[-1].final, part: pair})
+
+
+def _publish_final(context: Context, reports: list[RoundReport], final: Mapping[FinalPart, PairedEvaluation]) -> None:
+    """Store the final evaluation in the last report and in the run folder, with the costs of any new samples."""
+    last = reports[-1]
+    costs = [cost for cost in context.collect_costs() if cost.passes or final != last.final]
+    reports[-1] = replace(last, final=final, costs=(*last.costs, *costs))
+    if context.is_main:
+        context.check_lock()
+        write_final_evaluation(context.paths, reports[-1])
 
 
 def _evaluate_last_round(run: Run, context: Context, reports: Sequence[RoundReport]) -> RoundReport:

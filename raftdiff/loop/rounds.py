@@ -20,6 +20,7 @@ from .evaluation_schedule import complete_last_report, evaluate_if_due
 from .folder import publishing
 from .folder.migration import check_resumable
 from .folder.new_run_advice import explain_new_run
+from .folder.prompt_check import keep_prompt_check
 from .previews import draw_previews
 from .prompt_encoding import encode_prompts_ahead
 from .resume import back_up_run, explain_how_to_resume, start_or_resume
@@ -56,6 +57,8 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
         PeerError: another process of the run has exited or cannot be reached.
     """
     check_resumable(run.config.folder)  # before the lock is written
+    if resume:
+        run = keep_prompt_check(run)
     with explain_how_to_resume(run), open_run(run) as context:
         with explain_new_run(run):
             first_step = start_or_resume(run, context, resume=resume)

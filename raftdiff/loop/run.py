@@ -52,6 +52,8 @@ class Run:
     """Rewards to train on; those with weight 0 are only reported."""
     held_out_rewards: Sequence[WeightedReward]
     """Rewards that are only measured in evaluations."""
+    lacks_prompt_check: bool = False
+    """Whether no reward checks that its images follow their prompts, although one should."""
     prompts: Sequence[Prompt]
     """The training prompts."""
     held_out: Sequence[Prompt]

@@ -19,7 +19,7 @@ from raftdiff.verdict.sequential import (
     needs_fresh_seeds,
 )
 
-from .budget import count_full_size_ratio, count_look_samples
+from .budget import count_full_size_ratio, count_look_samples, count_many_seed_images
 from .run import Run
 
 MARGIN = 0.05  # of a run's time, for checkpoints, the export and the report
@@ -48,6 +48,7 @@ def show_time_left(run: Run, reports: Sequence[RoundReport], *, has_stopped: boo
     samples_per_evaluation = count_interim_samples(reports) + len(make_jobs_without_trigger(config, run.held_out))
     sample_s = estimate_sample_seconds(reports)
     rounds_s = num_rounds * round_s + num_evaluations * samples_per_evaluation * sample_s
+    rounds_s += sample_s * count_many_seed_images(config, len(run.held_out))
     last_looks = {part: looks[-1] for part, looks in _list_final_looks(run).items()}
     min_s = rounds_s + sample_s * count_final_samples(run, list_first_looks(run, num_candidates))
     max_s = rounds_s + sample_s * count_final_samples(run, last_looks)
@@ -73,8 +74,9 @@ def show_final_time_left(
         if latest is None or choose_next_look(run.config, name, latest, taken.get("held-out")):
             possible_seeds[name] = looks[-1] - num_stored
     sample_s = estimate_sample_seconds(reports)
-    min_s = sample_s * count_final_samples(run, certain_seeds)
-    _show(run, min_s, sample_s * count_final_samples(run, possible_seeds), is_final=True)
+    num_shown = count_many_seed_images(run.config, len(run.held_out))
+    min_s = sample_s * (num_shown + count_final_samples(run, certain_seeds))
+    _show(run, min_s, sample_s * (num_shown + count_final_samples(run, possible_seeds)), is_final=True)
 
 
 def _show(run: Run, min_s: float, max_s: float, *, is_final: bool) -> None:

@@ -25,6 +25,8 @@ class Curve:
     values: Sequence[float]
     lows: Sequence[float] = ()
     highs: Sequence[float] = ()
+    point_labels: Sequence[str] = ()
+    """A text to show beside each point, if any."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,6 +36,7 @@ class ScaledCurve:
     label: str
     points: list[tuple[float, float]]
     band: list[tuple[float, float]]
+    point_labels: list[tuple[float, float, str]]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -128,7 +131,9 @@ def _scale_curve(curve: Curve, x_axis: _Axis, y_axis: _Axis) -> ScaledCurve:
                 lower_edge.append((x_axis.scale(x), y_axis.scale(low)))
                 upper_edge.append((x_axis.scale(x), y_axis.scale(high)))
     band = lower_edge + upper_edge[::-1]
-    return ScaledCurve(label=curve.label, points=points, band=band)
+    labeled = zip(curve.xs, curve.values, curve.point_labels, strict=False)
+    point_labels = [(x_axis.scale(x), y_axis.scale(y), label) for x, y, label in labeled if math.isfinite(y)]
+    return ScaledCurve(label=curve.label, points=points, band=band, point_labels=point_labels)
 
 
 def _format_count(count: float) -> str:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from raftdiff.config.schema import PROMPT_CHECK
 from raftdiff.verdict.evaluation import CHANGE_WITHOUT_TRIGGER, HELD_OUT_PAIRS, KL, PREDICTION_NORM, TRUNCATED
 
 EXPLANATIONS = {
+    PROMPT_CHECK: "How well the images match their prompts, by a scorer that the run does not train on.",
     "diversity": "How much the samples of one prompt differ from each other.",
     PREDICTION_NORM: "The RMS of the velocity that the model predicts. A large rise can mean oversaturated images.",
     TRUNCATED: "The fraction of texts that reach the token limit.",

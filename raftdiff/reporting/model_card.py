@@ -123,8 +123,18 @@ def write_model_card(
     (folder / MODEL_CARD_FILE).write_text(text, encoding="utf-8")
 
 
-def format_model_card(result: Result, *, has_preview: bool, difference: str | None) -> str:
-    """Return the text of README.md. It leaves out the verdict's advice, whose commands have local paths."""
+def format_model_card(
+    result: Result, *, has_preview: bool, difference: str | None, strength: float = 1.0, round: int | None = None
+) -> str:
+    """Return the text of README.md. It leaves out the verdict's advice, whose commands have local paths.
+
+    Args:
+        result: the result of the run.
+        has_preview: whether `PREVIEW_FILE` is beside the card.
+        difference: how the reloaded model differs from the trained one, if verification failed.
+        strength: the factor by which an export has scaled the run's LoRA.
+        round: the round of an export, if it is not of the LoRA that the result describes.
+    """
     config = result.config
     reward_names = [reward.reported_name for reward in (*config.rewards, *config.evaluation.held_out_rewards)]
     return _load_template().render(
@@ -134,11 +144,17 @@ def format_model_card(result: Result, *, has_preview: bool, difference: str | No
         result=result,
         is_offline=result.is_offline,
         trained=[(reward.reported_name, reward.weight) for reward in config.rewards if reward.weight],
-        measured=[name for name in reward_names if name not in config.trained_rewards],
-        tables=group_by_guidance(result.rows),
+        measured=[
+            name
+            for name in dict.fromkeys([*reward_names, *result.base[0].judges])
+            if name not in config.trained_rewards
+        ],
+        tables=[] if round else group_by_guidance(result.rows),
         preview_file=PREVIEW_FILE if has_preview else None,
         load_snippet=_format_load_snippet(result),
         difference=difference,
+        strength=strength,
+        round=round,
     )
 
 

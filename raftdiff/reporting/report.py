@@ -19,7 +19,7 @@ from raftdiff.functional.objectives import compare_objectives
 from raftdiff.runtime.network.endpoint import strip_credentials
 from raftdiff.storage.files import folder_size, write_file
 from raftdiff.storage.reference_matches import THUMBNAIL_SIDE, MatchStore
-from raftdiff.storage.samples import open_evaluation_store
+from raftdiff.storage.samples import open_evaluation_store, open_seeds_store
 from raftdiff.verdict.history import History, Trend
 from raftdiff.verdict.verdict import Verdict
 
@@ -28,6 +28,7 @@ from .images import SampleView, embed_image, make_thumbnail, pair_samples, view_
 from .pages import render_page
 from .previews import write_preview_image
 from .result import Result
+from .seed_rows import view_seed_rows
 from .shares import build_share_charts
 from .tables import build_metric_rows, count_rounds_per_row, split_tables
 
@@ -61,6 +62,8 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
     match_store = MatchStore(result.folder)
     matches = match_store.read_matches(result.exported.round)
     previews = result.read_previews()
+    pair = result.final["held-out"]
+    interim_store = open_evaluation_store(result.folder, pair.base[0].guidance_scale)
     html = render_page(
         "report.html.jinja",
         title=config.name,
@@ -69,10 +72,13 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
         share_charts=build_share_charts(result.base, result.aligned if result.exported.round else ()),
         first_pairs=pair_views[:NUM_FIRST_PAIRS],
         more_pairs=pair_views[NUM_FIRST_PAIRS:],
+        seed_rows=view_seed_rows(
+            pair, _list_many_seeds(pair, result.folder), result.list_final_samples("held-out"), (before, after)
+        ),
         previews=previews,
         full_size_pairs=_view_pairs(result.list_final_pairs("full-size")),
         other_pairs=_view_pairs(result.list_final_pairs("other-prompts", MAX_PAIRS)),
-        nearest=_view_nearest_examples(after, matches, match_store),
+        nearest=_view_nearest_examples(interim_store.list_samples(pair.round), matches, match_store),
         num_matches=len(matches),
         charts=draw_charts(reports, config.trained_rewards),
         objectives=compare_objectives(groups),
@@ -118,11 +124,11 @@ def write_evaluation_report(
         StorageError: the file cannot be written.
     """
 
-    def view_part(part: FinalPart) -> list[tuple[str, object]]:
-        store = open_evaluation_store(RunPaths(folder).final / part, pair.base[0].guidance_scale)
-        return _view_pairs(pair_samples(store.list_samples(0), store.list_samples(pair.round), MAX_PAIRS))
+    def list_samples(part: FinalPart) -> tuple[list[Sample], list[Sample]]:
+        store = open_evaluation_store(RunPaths(folder).final_part(part), pair.base[0].guidance_scale)
+        return store.list_samples(0), store.list_samples(pair.round)
 
-    pair_views = view_part("held-out")
+    pair_views = _view_pairs(pair_samples(*list_samples("held-out"), MAX_PAIRS))
     used_settings: dict[str, Any] = {
         "model": {"path", "dtype", "quantization", *GENERATION_SETTINGS["model"]},
         "adapter": {"triggers"},
@@ -143,10 +149,16 @@ def write_evaluation_report(
         combine=config.combine_method,
         first_pairs=pair_views[:NUM_FIRST_PAIRS],
         more_pairs=pair_views[NUM_FIRST_PAIRS:],
-        other_pairs=view_part("other-prompts"),
+        seed_rows=view_seed_rows(pair, _list_many_seeds(pair, folder), list_samples("held-out")),
+        other_pairs=_view_pairs(pair_samples(*list_samples("other-prompts"), MAX_PAIRS)),
         config_yaml=dump_yaml(_remove_secrets(settings)),
     )
     write_file(path, html.encode())
+
+
+def _list_many_seeds(pair: PairedEvaluation, folder: Path) -> tuple[list[Sample], list[Sample]]:
+    store = open_seeds_store(folder, pair.base[0].guidance_scale, pair.strength)
+    return store.list_samples(0), store.list_samples(pair.round)
 
 
 def _view_pairs(pairs: Sequence[tuple[Sample, Sample]]) -> list[tuple[str, object]]:

@@ -23,7 +23,7 @@ from raftdiff.storage.metrics import find_comfyui_lora, flatten_metrics
 from raftdiff.storage.reference_matches import MatchStore
 from raftdiff.storage.samples import open_evaluation_store
 from raftdiff.verdict.history import History
-from raftdiff.verdict.verdict import Verdict, collect_evidence, compute_run_verdict
+from raftdiff.verdict.verdict import Verdict, collect_evidence, compute_run_verdict, list_standing_reports
 from raftdiff.verdict.wording import describe_other_prompts
 
 from .cautions import add_cautions
@@ -93,6 +93,7 @@ class Result:
         verdict = add_cautions(
             compute_run_verdict(config, reports, read_blind_test(config.paths)),
             checks=record.checks,
+            lacks_prompt_check=record.lacks_prompt_check,
             overlap_warning=record.overlap_warning,
             matches=MatchStore(config.folder),
         )
@@ -100,7 +101,7 @@ class Result:
             config=config,
             reports=tuple(reports),
             verdict=verdict,
-            final=collect_evidence(config, reports),
+            final=collect_evidence(config, list_standing_reports(reports)),
             comfyui_path=find_comfyui_lora(config.folder, verdict.round),
             load_snippet=record.load_snippet.replace(PATH_PLACEHOLDER, str(config.paths.lora)),
             overlap_warning=record.overlap_warning,
@@ -148,6 +149,11 @@ class Result:
         return self.final["held-out"].aligned
 
     @property
+    def strength(self) -> float:
+        """The factor by which the exported files are scaled. It is below 1 if the full strength did harm."""
+        return self.final["held-out"].strength
+
+    @property
     def is_offline(self) -> bool:
         """Whether the run trains on the user's data instead of a reward."""
         return any(evaluation.is_offline for report in self.reports for evaluation in report.evaluations)
@@ -179,8 +185,23 @@ class Result:
 
     def list_final_pairs(self, part: FinalPart, max_pairs: int = MAX_PAIRS) -> Sequence[tuple[Sample, Sample]]:
         """Return samples of the base model and of the exported round from a part of the final evaluation, if any."""
-        store = open_evaluation_store(RunPaths(self.folder).final / part, self.base[0].guidance_scale)
-        return pair_samples(store.list_samples(0), store.list_samples(self.exported.round), max_pairs)
+        return pair_samples(*self.list_final_samples(part), max_pairs)
+
+    def list_final_samples(self, part: FinalPart) -> tuple[list[Sample], list[Sample]]:
+        """Return all samples of the base model and of the exported LoRA in a part of the final evaluation."""
+
+        def list_stored(strength: float, round: int) -> list[Sample]:
+            folder = self.config.paths.final_part(part, strength, is_confirmation=self.strength != 1)
+            return open_evaluation_store(folder, self.base[0].guidance_scale).list_samples(round)
+
+        return list_stored(1.0, 0), list_stored(self.strength, self.exported.round)
+
+    def list_samples(self) -> tuple[list[Sample], list[Sample]]:
+        """Return held-out samples of the base model, and those of the exported LoRA for the same prompts and seeds."""
+        if self.strength != 1:  # the evaluations between rounds are at full strength
+            return self.list_final_samples("held-out")
+        store = open_evaluation_store(self.folder, self.base[0].guidance_scale)
+        return store.list_samples(0), store.list_samples(self.exported.round)
 
     @property
     def warnings(self) -> list[str]:
@@ -274,8 +295,7 @@ class Result:
         Args:
             max_pairs: the maximum number of pairs. They are those of the first prompts, whatever their scores.
         """
-        store = open_evaluation_store(self.folder, self.base[0].guidance_scale)
-        return pair_samples(store.list_samples(0), store.list_samples(self.exported.round), max_pairs)
+        return pair_samples(*self.list_samples(), max_pairs)
 
     def read_previews(self) -> Previews | None:
         """Read a few images of each round, for the same prompts and seeds. None for a language model."""

@@ -21,6 +21,8 @@ class RunRecord(pydantic.BaseModel, frozen=True):
     """A warning if the run also trains on evaluation prompts."""
     checks: tuple[Check, ...] = ()
     """The results of the numerical checks."""
+    lacks_prompt_check: bool = False
+    """Whether no reward has checked that the images follow their prompts, although one should."""
 
 
 def write_run_record(paths: RunPaths, record: RunRecord) -> None:

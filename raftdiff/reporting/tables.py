@@ -20,6 +20,7 @@ measure quality."""
 
 
 MAX_ROUND_ROWS = 24
+CHANGE_STYLES = {"better": "green", "worse": "red", "unsure": ""}
 
 
 def count_rounds_per_row(num_rounds: int) -> int:
@@ -167,12 +168,11 @@ def build_results_table(
     for title in ("base", "aligned", "gain"):
         table.add_column(title, justify="right")
     table.add_column("95% interval")
-    styles = {"better": "green", "worse": "red", "unsure": ""}
     rows = [row for row in build_metric_rows(base, aligned, trained, penalties) if row.metric != PREDICTION_NORM]
     for guidance, section in group_by_guidance(rows):
         if len(aligned) > 1:
             table.add_row(to_literal_text(guidance, style="italic"))
         for row in section:
-            gain = to_literal_text(row.gain, style=styles[row.verdict])
+            gain = to_literal_text(row.gain, style=CHANGE_STYLES[row.verdict])
             table.add_row(row.metric, row.role, row.base, row.aligned, gain, row.interval)
     return table

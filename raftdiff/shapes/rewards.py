@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.reward import SampleReward
+from raftdiff.core.reward import FOLLOWS_PROMPTS, SampleReward
 from raftdiff.core.suggestions import suggest_name
 from raftdiff.core.types import Modality, Prompt, Sample
 from raftdiff.principles import Principle
@@ -79,7 +79,7 @@ class ShapesOracleReward(_OracleReward):
 
     modality: Modality = "image"
     name = "shapes-oracle"
-    meaning = "follows prompts"
+    meaning = FOLLOWS_PROMPTS
     strict_name = "shapes-strict"
     requirement = require("a shapes caption", lambda prompt: try_parse(parse_caption, prompt.text) is not None)
 

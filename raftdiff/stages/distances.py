@@ -3,17 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from itertools import chain
+from statistics import fmean
 
 import torch
 from accelerate import Accelerator
 
 from raftdiff.core.reward import DistanceMetric, Features
-from raftdiff.core.types import Sample
+from raftdiff.core.types import Evaluation, Sample
 from raftdiff.reward_models.scoring import filter_valid
 from raftdiff.runtime.processes.distributed import all_gather, parallel_map
 from raftdiff.storage.sample_shards import read_tensors
 from raftdiff.verdict.diversity import Signature, compute_diversity, compute_signature, group_by_prompt
+from raftdiff.verdict.evaluation import (
+    AMONG_BEST,
+    LAYOUT_DISTANCE,
+    PROMPT_DISTANCE,
+    compute_statistics,
+    list_best_seeds,
+)
 
 
 class DistanceCollector:
@@ -29,6 +38,7 @@ class DistanceCollector:
         self._compared_ids = {sample.id for sample in chain.from_iterable(compared)}
         self._signatures: dict[str, Signature] = {}
         self._vectors: dict[str, torch.Tensor] = {}
+        self._gathered_features: Features | None = None
 
     def add(self, batch: Sequence[Sample]) -> None:
         """Add samples with their tensors. Each sample must be added in one process."""
@@ -46,9 +56,23 @@ class DistanceCollector:
             features = _StoredFeatures(all_gather(self._vectors), self._features.metric)
         elif all(sample.image is not None for sample in self._samples):  # their signatures are their pixel features
             features = _StoredFeatures({key: torch.as_tensor(pixels) for key, pixels in signatures.items()}, "rms")
-        groups = group_by_prompt(self._samples)
-        diversity = {prompt_id: compute_diversity(group, features) for prompt_id, group in groups.items()}
-        return [signatures[sample.id] for sample in self._samples], diversity
+        self._signatures, self._gathered_features = signatures, features
+        return [signatures[sample.id] for sample in self._samples], self._compute_diversities(self._samples)
+
+    def add_best_statistics(self, base: Evaluation) -> Evaluation:
+        """Add the variety among its best images to the base model's evaluation. Call `gather` first."""
+        best = [self._samples[index] for index in list_best_seeds(self._samples, base)]
+        if not best:
+            return base
+        distances = compute_statistics(best, [self._signatures[sample.id] for sample in best])
+        measures = {name: distances[name] for name in (PROMPT_DISTANCE, LAYOUT_DISTANCE)}
+        measures["diversity"] = fmean(self._compute_diversities(best).values())
+        among_best = {AMONG_BEST + name: value for name, value in measures.items()}
+        return replace(base, statistics={**base.statistics, **among_best})
+
+    def _compute_diversities(self, samples: Sequence[Sample]) -> dict[str, float]:
+        groups = group_by_prompt(samples)
+        return {prompt_id: compute_diversity(group, self._gathered_features) for prompt_id, group in groups.items()}
 
 
 class _StoredFeatures(Features):

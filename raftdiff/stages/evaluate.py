@@ -82,6 +82,7 @@ def evaluate(
     is_offline: bool = False,
     context: Context | None = None,
     base: Sequence[Evaluation] = (),
+    base_folder: Path | None = None,
 ) -> PolicyEvaluation:
     """Compare a policy with its base model on the same prompts and seeds, and judge it. All processes must call this.
 
@@ -105,6 +106,7 @@ def evaluate(
         is_offline: whether the policy was trained on data instead of the rewards. See `Evaluation.is_offline`.
         context: in a run, its processes, progress display and stop request.
         base: in a run, its evaluations of the base model on these prompts and seeds.
+        base_folder: where to keep the base model's samples, if not in `folder`.
 
     Returns:
         The evaluations of both models, and the verdict.
@@ -160,7 +162,8 @@ def evaluate(
     with ExitStack() as stack:
         folder = folder or stack.enter_context(shared_temporary_directory(context.accelerator, config.folder.parent))
         context = replace(context, config=config)
-        evaluator = _Evaluator(policy, trained, held_out, jobs, scales, Path(folder), context, is_offline)
+        folders = Path(folder), Path(base_folder or folder)
+        evaluator = _Evaluator(policy, trained, held_out, jobs, scales, *folders, context, is_offline)
         if not base:
             with policy.reference():
                 base = evaluator.evaluate(0)
@@ -240,6 +243,7 @@ class _Evaluator:
     jobs: Sequence[Sample]
     scales: Sequence[float]
     folder: Path
+    base_folder: Path
     context: Context
     is_offline: bool
 
@@ -255,7 +259,8 @@ class _Evaluator:
         context = self.context
         config = context.config
         rewards = [*self.trained, *self.held_out]
-        store = context.open_evaluation_store(self.folder, scale)
+        base_store = context.open_evaluation_store(self.base_folder, scale)
+        store = base_store if base is None else context.open_evaluation_store(self.folder, scale)
         context.display.stage(round, "evaluate", len(self.jobs))
         use_cache = context.cache_base_images if base is None else None
         with use_cache(context, self.jobs, store, scale) if use_cache else nullcontext():
@@ -281,11 +286,13 @@ class _Evaluator:
         signatures, diversity = collector.gather()
         if base is None:
             context.base_signatures[store.paths.folder] = signatures
-        base_signatures = [] if base is None else load_base_signatures(context, self.policy, self.jobs, store, scale)
+        base_signatures = (
+            [] if base is None else load_base_signatures(context, self.policy, self.jobs, base_store, scale)
+        )
 
         weights = {weighted.reward.name: weighted.weight for weighted in self.trained}
         judges = [each.reward.name for each in self.held_out if each.weight and not each.reward.is_statistic]
-        return summarize_evaluation(
+        evaluation = summarize_evaluation(
             samples,
             values,
             weights=weights,
@@ -302,6 +309,9 @@ class _Evaluator:
             inapplicable=mask_inapplicable(samples, rewards),
             class_counts=_count_classes(samples, rewards, store, round),
         )
+        if base is None:
+            evaluation = collector.add_best_statistics(evaluation)
+        return evaluation
 
 
 def _count_classes(

@@ -58,12 +58,14 @@ class _FinalResults:
     checksum: str = CHECKSUM_PLACEHOLDER.decode()
     final: Mapping[FinalPart, PairedEvaluation]
     costs: tuple[StageCost, ...]
+    kept_ending: int = 0
 
 
 def write_final_evaluation(paths: RunPaths, report: RoundReport) -> None:
     """Write the final evaluation in a report, and the costs that include it, where `read_metrics` finds them."""
     path = paths.final_results(report.round)
-    content = _get_adapter(_FinalResults).dump_json(_FinalResults(final=report.final, costs=report.costs))
+    results = _FinalResults(final=report.final, costs=report.costs, kept_ending=report.kept_ending)
+    content = _get_adapter(_FinalResults).dump_json(results)
     write_file(path, add_checksum(path, content))
 
 
@@ -88,9 +90,11 @@ def _add_final_evaluations(reports: list[RoundReport], metrics_path: Path) -> li
         if not path.exists():
             continue
         results = _read_final_results(path)
-        if results is None:
+        if results is None or not 0 <= results.kept_ending < max(1, report.round):
             raise DataError(f"{path} is corrupt; `{format_resume(metrics_path.parent)}` writes it again")
-        reports[report.round] = replace(report, final=results.final, costs=results.costs)
+        reports[report.round] = replace(
+            report, final=results.final, costs=results.costs, kept_ending=results.kept_ending
+        )
     return reports
 
 

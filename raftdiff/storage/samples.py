@@ -424,6 +424,11 @@ def open_evaluation_store(run_folder: Path, guidance_scale: float) -> SampleStor
     return SampleStore(RunPaths(run_folder).evaluation_at(guidance_scale))
 
 
+def open_seeds_store(run_folder: Path, guidance_scale: float, strength: float = 1.0) -> SampleStore:
+    """Open the store of the many seeds of one prompt that a report shows. Its round 0 has those of the base model."""
+    return open_evaluation_store(RunPaths(run_folder).final_part("seeds", strength), guidance_scale)
+
+
 def open_baseline_store(run_folder: Path) -> SampleStore:
     """Open the store of the base model's samples for `ReferenceReward.set_baseline`. It has only round 0."""
     return SampleStore(RunPaths(run_folder).baseline)

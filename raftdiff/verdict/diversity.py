@@ -18,6 +18,7 @@ from raftdiff.core.reward import DistanceMetric, Features
 from raftdiff.core.types import Prompt, Sample
 
 THUMBNAIL_SIZE = 32  # height and width at which pixels are compared
+LAYOUT_SIZE = 8  # the same for layouts
 MAX_COMPARED_SAMPLES = 128  # of which all pairs are compared
 MAX_LABEL_WORDS = 2
 MIN_ACCURACY = 0.25  # of short answers that count as labels
@@ -235,6 +236,23 @@ def is_blank(signature: np.ndarray) -> bool:
     """Return whether an image has no edge, like a plain color or a smooth gradient."""
     thumbnail = signature.reshape(3, THUMBNAIL_SIZE, -1)[:, 2:-2, 2:-2]  # a VAE leaves artifacts at the border
     return all(np.abs(np.diff(thumbnail, axis=axis)).max() < MIN_EDGE_CONTRAST for axis in (1, 2))
+
+
+def compute_layout_distance(signatures: Sequence[np.ndarray], prompt_ids: Sequence[str]) -> float:
+    """Compute the mean squared distance between the layouts of two images of a prompt, or NaN without such a pair.
+
+    A layout is an 8x8 thumbnail without its mean color and its contrast. The result is 0 if all images have the same
+    pose, which embeddings such as SigLIP's hardly notice, and about 2 if they are unrelated. Never train on it: a
+    model then keeps its pose, and blends it into varied backgrounds.
+    """
+    block = THUMBNAIL_SIZE // LAYOUT_SIZE
+    layouts_by_prompt: dict[str, list[np.ndarray]] = {}
+    for signature, prompt_id in zip(signatures, prompt_ids, strict=True):
+        thumbnail = signature.reshape(-1, LAYOUT_SIZE, block, LAYOUT_SIZE, block).mean(axis=(2, 4))
+        layout = (thumbnail - thumbnail.mean(axis=(1, 2), keepdims=True)).flatten()
+        layouts_by_prompt.setdefault(prompt_id, []).append(layout / max(float(np.linalg.norm(layout)), 1e-4))
+    groups = [np.stack(layouts) for layouts in layouts_by_prompt.values() if len(layouts) > 1]
+    return fmean(pdist(layout_KD, "sqeuclidean").mean() for layout_KD in groups) if groups else math.nan
 
 
 def signature_distance(first: Signature, second: Signature) -> float:

@@ -6,6 +6,7 @@ prompts, because two seeds of one prompt are not independent observations.
 
 from __future__ import annotations
 
+import heapq
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -22,6 +23,7 @@ from raftdiff.functional.objectives import compute_evaluation_scores, drop_nan
 from .diversity import (
     Signature,
     compute_duplicate_fraction,
+    compute_layout_distance,
     compute_mean_distances,
     compute_repetition,
     is_blank,
@@ -39,11 +41,17 @@ HELD_OUT_PAIRS = "held-out pairs"  # the preference accuracy on the pairs that `
 BASE_DISTANCE = "base_distance"  # from the base model's sample for the same prompt and seed
 SEED_DISTANCE = "seed_distance"  # between two samples of a prompt
 PROMPT_DISTANCE = "prompt_distance"  # between samples of different prompts, or of the only one
+LAYOUT_DISTANCE = "layout_distance"  # images: see `compute_layout_distance`
 INVALID = "invalid"  # the number of samples with an `invalid_reason`
 BLANK = "blank"  # images: the number that are `is_blank`
 DUPLICATES = "duplicates"  # texts: see `compute_duplicate_fraction`
 REPETITION = "repetition"  # texts: see `compute_repetition`
 ENTROPY = "entropy"  # texts: the mean of -log p over the sampled tokens, in nats, under the model that sampled them
+AMONG_BEST = "among_best/"  # images of the base model: the prefix of a measure among those of `list_best_seeds`
+
+MIN_SEEDS_FOR_BEST = 16  # of a prompt
+BEST_FRACTION = 1 / 6
+MIN_BEST_SEEDS = 4
 
 
 def get_mean(evaluation: Evaluation, name: str) -> float:
@@ -195,12 +203,32 @@ def compute_statistics(
         statistics[BASE_DISTANCE] = float(np.mean(list(map(signature_distance, signatures, base_signatures))))
     if thumbnails := [signature for signature in signatures if isinstance(signature, np.ndarray)]:
         statistics[BLANK] = sum(is_blank(thumbnail) for thumbnail in thumbnails)
+        statistics[LAYOUT_DISTANCE] = compute_layout_distance([thumbnails[index] for index in valid], prompt_ids)
     texts = [samples[index].text or "" for index in valid]
     if any(texts):
         statistics[REPETITION] = compute_repetition(texts)
     if log_probs := [sample.completion.log_prob_T for sample in samples if sample.completion]:
         statistics[ENTROPY] = -float(torch.cat(log_probs).mean())
     return drop_nan(statistics)
+
+
+def list_best_seeds(samples: Sequence[Sample], evaluation: Evaluation) -> list[int]:
+    """Return the indices of the images with the highest reward, for each prompt that has many seeds.
+
+    A reward may ask for one class of many, such as frogs. The variety of the base model's own frogs is then the
+    standard, and not that of all its images.
+    """
+    indices_by_prompt: dict[str, list[int]] = {}
+    rewards = evaluation.per_sample.get("reward", ())
+    for index, (sample, reward) in enumerate(zip(samples, rewards, strict=False)):
+        if sample.image is not None and sample.invalid_reason is None and not math.isnan(reward):
+            indices_by_prompt.setdefault(sample.prompt.id, []).append(index)
+    best = []
+    for indices in indices_by_prompt.values():
+        if len(indices) >= MIN_SEEDS_FOR_BEST:
+            count = max(MIN_BEST_SEEDS, round(BEST_FRACTION * len(indices)))
+            best += heapq.nlargest(count, indices, key=rewards.__getitem__)
+    return best
 
 
 def _fill_with_worst(

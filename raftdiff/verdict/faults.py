@@ -10,7 +10,7 @@ import math
 from functools import partial
 from typing import Literal, NamedTuple
 
-from .health import compute_change, compute_diversity_ratio, describe_unscored, list_defects
+from .health import compute_change, compute_diversity_ratio, compute_layout_ratio, describe_unscored, list_defects
 from .history import SMALL_EFFECT, History
 
 # Of the difference between two seeds. On texts, rounds without a gain had up to 0.11, and those with one 0.42 or more.
@@ -55,14 +55,16 @@ def find_sample_fault(history: History, round: int) -> Fault | None:
         return Fault("broken", ", and ".join(defects))
     diversity_ratio = compute_diversity_ratio(evaluation, history.base)
     if diversity_ratio < history.min_diversity:
-        return Fault("collapsed", f"the diversity of its samples is {diversity_ratio:.0%} of the base model's")
+        is_layout = diversity_ratio == compute_layout_ratio(evaluation, history.base)
+        measure = "the variety in the layout of its images" if is_layout else "the diversity of its samples"
+        return Fault("collapsed", f"{measure} is {diversity_ratio:.0%} of the base model's")
     return None
 
 
 def find_large_loss(history: History, round: int) -> Fault | None:
     """Check whether a reward is far below the base model's, unless the user has accepted that."""
     _, fallen = history.list_changed_rewards(round)
-    unaccepted = tuple(name for name in fallen if name not in history.config.evaluation.accepted_losses)
+    unaccepted = tuple(name for name in fallen if name not in history.accepted_losses)
     for name in unaccepted:
         if history.compute_effect_size(name, round) >= LARGE_EFFECT:
             return Fault("over-optimized", f"{name} is far worse than in the base model", unaccepted)
@@ -80,9 +82,9 @@ def find_unscored(history: History, round: int) -> dict[str, str]:
 
 
 def _find_fall_from_peak(history: History, round: int) -> Fault | None:
-    judges = history.judges
+    judges = history.chosen_judges
     for name in judges:
-        if name in history.config.evaluation.accepted_losses:
+        if name in history.accepted_losses:
             continue
         best = min if name in history.config.penalties else max
         peak = best(history.evaluations, key=partial(history.get_mean, name))

@@ -10,12 +10,14 @@ from raftdiff.core.types import Evaluation
 from raftdiff.functional.intervals import CONFIDENCE_LEVEL, MIN_COUNT
 
 from .evaluation import (
+    AMONG_BEST,
     BASE_DISTANCE,
     BLANK,
     CHANGE_WITHOUT_TRIGGER,
     DUPLICATES,
     ENTROPY,
     INVALID,
+    LAYOUT_DISTANCE,
     PREDICTION_NORM,
     PROMPT_DISTANCE,
     REPETITION,
@@ -37,6 +39,12 @@ MAX_ENTROPY_RISE = 1.0  # nats per token
 HIGH_NORM_RATIO = 1.1
 MAX_NORM_RATIO = 1.3
 NOTABLE_DIVERSITY_LOSS = 0.2  # of the base model's diversity. Chosen, not tuned
+# Photos in one pose kept 0.25 to 0.4 of the base model's variety in layout, and varied ones 0.7 to 0.9.
+NOTABLE_LAYOUT_RATIO = 0.65
+MIN_LAYOUT_DISTANCE = 0.5  # of the base model. Below it, the prompt or an input image sets the layout
+MIN_COUNT_FOR_LAYOUT = 24  # samples
+NOTABLE_BLANK_RISE = 0.04  # of the images, and at least `MIN_NOTABLE_BLANKS`
+MIN_NOTABLE_BLANKS = 2
 NOTABLE_TRIGGER_LEAK = 0.5  # the change without the trigger over that with it. Chosen, not tuned
 STRONG_PROMPT_EFFECT = 0.4  # in Jaccard distance. Translations have about 0.6, and free continuations 0
 MIN_COUNT_FOR_PROMPT_EFFECT = 24  # samples
@@ -60,14 +68,14 @@ def compute_trigger_leak(evaluation: Evaluation) -> float:
 
 
 def compute_diversity_ratio(evaluation: Evaluation, base: Evaluation) -> float:
-    """Return the fraction of the base model's diversity that is left, across prompts or within them if that is less.
+    """Return the least fraction of the base model's diversity that is left: across prompts, within them, or in layout.
 
     The texts of one prompt do not count, because many tasks have one right answer. If prompts largely determine the
     base model's texts, the diversity that is due to the prompts must remain too. It is 1 if nothing is measured.
     """
     ratios = _list_ratios_across_prompts(evaluation, base)
     if evaluation.modality == "image":
-        ratios.append(_compute_ratio_within_prompts(evaluation, base))
+        ratios += [_compute_ratio_within_prompts(evaluation, base), compute_layout_ratio(evaluation, base)]
     elif count_samples(base) >= MIN_COUNT_FOR_PROMPT_EFFECT and _compute_prompt_effect(base) >= STRONG_PROMPT_EFFECT:
         ratios.append(_compute_prompt_effect(evaluation) / _compute_prompt_effect(base))
     return min((ratio for ratio in ratios if not math.isnan(ratio)), default=1.0)
@@ -86,11 +94,27 @@ def _list_ratios_across_prompts(evaluation: Evaluation, base: Evaluation) -> lis
     if count_samples(evaluation) < MIN_COUNT:  # the distance of a few pairs halves by chance
         return []
     distance, base_distance = (side.statistics.get(PROMPT_DISTANCE, math.nan) for side in (evaluation, base))
-    return [_divide(distance, base_distance), _count_answers(evaluation) / _count_answers(base)]
+    return [
+        _divide(distance, _limit_to_best(base, PROMPT_DISTANCE, base_distance)),
+        _count_answers(evaluation) / _count_answers(base),
+    ]
 
 
 def _compute_ratio_within_prompts(evaluation: Evaluation, base: Evaluation) -> float:
-    return _divide(get_mean(evaluation, "diversity"), get_mean(base, "diversity"))
+    return _divide(get_mean(evaluation, "diversity"), _limit_to_best(base, "diversity", get_mean(base, "diversity")))
+
+
+def compute_layout_ratio(evaluation: Evaluation, base: Evaluation) -> float:
+    """Return the fraction of the base model's variety in layout that is left. NaN if it cannot be measured."""
+    base_distance = _limit_to_best(base, LAYOUT_DISTANCE, base.statistics.get(LAYOUT_DISTANCE, math.nan))
+    if count_samples(evaluation) < MIN_COUNT_FOR_LAYOUT or not base_distance >= MIN_LAYOUT_DISTANCE:
+        return math.nan
+    return evaluation.statistics.get(LAYOUT_DISTANCE, math.nan) / base_distance
+
+
+def _limit_to_best(base: Evaluation, name: str, value: float) -> float:
+    """Return the variety among the base model's best images, if that is measured and below `value`."""
+    return min(value, base.statistics.get(AMONG_BEST + name, math.inf))
 
 
 def _compute_prompt_effect(evaluation: Evaluation) -> float:
@@ -118,10 +142,9 @@ def list_defects(evaluation: Evaluation, base: Evaluation) -> list[str]:
     if _has_risen(invalid, base_invalid, total, MAX_UNSCORED_RISE):
         defects.append(f"{invalid} of {total} samples are invalid (base model: {base_invalid})")
 
-    blank = int(evaluation.statistics.get(BLANK, 0))
-    base_blank = int(base.statistics.get(BLANK, 0))
-    if _has_risen(blank, base_blank, total, MAX_BLANK_RISE):
-        defects.append(f"{blank} of {total} images are blank (base model: {base_blank})")
+    blanks = describe_blanks(evaluation, base)
+    if blanks and _has_risen(_count_blanks(evaluation), _count_blanks(base), total, MAX_BLANK_RISE):
+        defects.append(blanks)
 
     # Many rewards favor longer texts, so only a model that hardly ends any is broken.
     num_finished, base_finished = (total - _count_truncated(side) for side in (evaluation, base))
@@ -143,6 +166,20 @@ def list_defects(evaluation: Evaluation, base: Evaluation) -> list[str]:
     if norm_ratio >= MAX_NORM_RATIO:
         defects.append(f"the prediction norm is {norm_ratio:.2f} times the base model's")
     return defects
+
+
+def describe_blanks(evaluation: Evaluation, base: Evaluation) -> str | None:
+    """Return a clause for the user if notably more images are blank than the base model's, even if by chance."""
+    total = count_samples(evaluation)
+    count, base_count = _count_blanks(evaluation), _count_blanks(base)
+    noise = math.sqrt(base_count)  # a base model that draws blank images draws now more, and now fewer
+    if count - base_count < max(MIN_NOTABLE_BLANKS, NOTABLE_BLANK_RISE * total) + noise:
+        return None
+    return f"{count} of {total} images are blank (base model: {base_count})"
+
+
+def _count_blanks(evaluation: Evaluation) -> int:
+    return int(evaluation.statistics.get(BLANK, 0))
 
 
 def describe_unscored(evaluation: Evaluation, base: Evaluation, name: str) -> str | None:

@@ -13,16 +13,19 @@ import torch
 
 from raftdiff.config.recipes import DEFAULTS
 from raftdiff.config.run_commands import format_resume
-from raftdiff.config.schema import RunConfig
+from raftdiff.config.schema import PROMPT_CHECK, RunConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import Evaluation, Interval, PairedEvaluation, RoundReport
-from raftdiff.functional.intervals import bonferroni_level, difference_interval, gain_interval
+from raftdiff.functional.intervals import MIN_COUNT, bonferroni_level, difference_interval, gain_interval
 from raftdiff.functional.objectives import compute_moments
 
 from .evaluation import HELD_OUT_PAIRS, count_samples, get_mean
 
 SMALL_EFFECT = 0.2  # in stds. The least change that matters
 USEFUL_REBALANCING = 0.5  # of the base model's divergence from its target shares. Removing that much always matters
+# A loss is named without proof if it reaches both limits. With 32 unrelated samples, chance does so in 1 of 40 runs.
+MIN_SUSPECTED_EFFECT = 0.5  # in stds of the base model's scores
+MIN_SUSPECTED_OWN_EFFECT = 0.3  # in stds of the model's own scores, if that is larger
 PAIR_STD = 0.5  # of the outcome of a held-out pair under the base model
 
 Trend = Literal["rises", "stalls", "falls"]
@@ -147,6 +150,18 @@ class History:
         return [name for name in self.base.judges if name in self.base.per_sample and name not in unweighted]
 
     @property
+    def chosen_judges(self) -> list[str]:
+        """The `judges` without the default prompt check, which looks for harm and says little about the goal."""
+        return [name for name in self.judges if name != PROMPT_CHECK]
+
+    @property
+    def accepted_losses(self) -> list[str]:
+        """The rewards that may fall. The prompt check may, if the model learns a subject that the check cannot know."""
+        config = self.config
+        learns_subject = bool(config.references or config.triggers)
+        return [*config.evaluation.accepted_losses, *([PROMPT_CHECK] if learns_subject else [])]
+
+    @property
     def rewards(self) -> list[str]:
         """The names of the rewards that the verdict rests on."""
         return [*self.trained_rewards, *self.judges]
@@ -238,6 +253,18 @@ class History:
             if gain.excludes_zero and max(gain.high, -gain.low) >= self.compute_useful_change(name):
                 (risen if gain.mean > 0 else fallen).append(name)
         return risen, fallen
+
+    def list_suspected_losses(self, round: int) -> list[str]:
+        """Return the names of the rewards whose mean has fallen far, although that may still be chance."""
+        suspected = []
+        for name in self.rewards:
+            gain = self.orient(name, self.compare(name, round))
+            if gain.count < MIN_COUNT or gain.excludes_zero or gain.mean >= 0:
+                continue
+            is_large = -gain.mean >= MIN_SUSPECTED_EFFECT * _compute_std(tuple(self.base.per_sample[name]))
+            if is_large and self.compute_effect_size(name, round) >= MIN_SUSPECTED_OWN_EFFECT:
+                suspected.append(name)
+        return suspected
 
     def list_useful_gains(self, round: int) -> list[str]:
         """Return the names of the rewards that have gained enough to matter. Empty if another one is worse."""

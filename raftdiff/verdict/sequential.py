@@ -153,7 +153,7 @@ def _is_success_open(evidence: History, round: int) -> bool:
 
 def _is_loss_open(evidence: History, round: int, name: str) -> bool:
     """Return whether a reward seems to have fallen, which may be chance, and may be a loss that matters."""
-    if name in evidence.config.evaluation.accepted_losses:
+    if name in evidence.accepted_losses:
         return False
     gain = evidence.orient(name, evidence.compare_at_level(name, round, level=EARLY_LEVEL))
     useful_change = evidence.compute_useful_change(name)

@@ -15,6 +15,7 @@ import numpy as np
 
 from raftdiff.config.run_commands import format_evaluate, format_resume
 from raftdiff.config.schema import PREFERENCE_REWARD, RunConfig
+from raftdiff.core.reward import FOLLOWS_PROMPTS
 from raftdiff.core.types import BlindTest, FinalPart, PairedEvaluation, RoundReport
 from raftdiff.functional.intervals import MIN_COUNT
 
@@ -28,11 +29,20 @@ from .advice import (
 )
 from .choice import correct_for_choice
 from .evaluation import HELD_OUT_PAIRS
-from .faults import Fault, choose_export_round, find_fault, find_large_loss, find_unscored, has_changed
+from .faults import (
+    Fault,
+    choose_export_round,
+    find_fault,
+    find_large_loss,
+    find_sample_fault,
+    find_unscored,
+    has_changed,
+)
 from .health import compute_change, compute_diversity_ratio, describe_truncation, list_defects
 from .history import History
 from .sequential import count_observations, excludes_loss, keeps_gain
 from .shares import describe_share_changes, find_remaining_bias
+from .strength import describe_strength
 from .wording import (
     describe_gain,
     describe_other_prompts,
@@ -41,6 +51,7 @@ from .wording import (
     describe_trigger_leak,
     format_changes,
     join_names,
+    list_doubts,
     list_gains,
     list_losses,
     list_symptoms,
@@ -73,6 +84,8 @@ RECOMMENDATIONS: dict[Kind, str] = {
     "broken": "Do not use {model}, because its samples are broken",
 }
 TRADE_OFF = "Use {model} if you accept the trade-off"
+WITH_CARE = "Use {model} with care"
+ONLY_SIMILAR_PROMPTS = "Use {model} only for prompts like those it was trained on"
 WORSE_OVERALL = "Do not use {model}, because it is worse overall"
 WON_BLIND_TEST = "Use {model}, because you preferred it in blind votes"
 NO_OBJECTIVE = "Judge {model} yourself, because no reward measures its goal"
@@ -141,6 +154,8 @@ def compute_run_verdict(
     config: RunConfig, reports: Sequence[RoundReport], blind_test: BlindTest | None = None
 ) -> Verdict:
     """Choose the round to export, and judge it with `judge_model`. At least the base model must be evaluated."""
+    if reports[-1].kept_ending:
+        return _explain_kept_result(config, reports, blind_test)
     history = History.from_reports(config, reports)
     if not history.rounds:
         message = "Only the base model has been evaluated so far."
@@ -153,6 +168,22 @@ def compute_run_verdict(
     note = f"Round {last_round} is {last_fault.kind}, and was not exported: {last_fault.reason}."
     advice = f"{verdict.advice} {advise_on_trade(config, last_fault)}".strip()
     return replace(verdict, message=f"{verdict.message} {note}", advice=verdict.advice if verdict.alarm else advice)
+
+
+def _explain_kept_result(config: RunConfig, reports: Sequence[RoundReport], blind_test: BlindTest | None) -> Verdict:
+    """Return the verdict of the earlier ending that a run has kept, and say why."""
+    kept = compute_run_verdict(config, list_standing_reports(reports), blind_test)
+    latest = compute_run_verdict(config, [*reports[:-1], replace(reports[-1], kept_ending=0)], blind_test)
+    note = f"The run was extended to round {reports[-1].round}, but keeps its earlier file"
+    if latest.round != kept.round:
+        note += f'. The verdict on round {latest.round} was: "{latest.summary.removesuffix(".")}"'
+    return replace(kept, message=f"{kept.message} {note}.")
+
+
+def list_standing_reports(reports: Sequence[RoundReport]) -> Sequence[RoundReport]:
+    """Return the reports that the result of a run rests on: all, unless it has kept that of an earlier ending."""
+    kept_ending = reports[-1].kept_ending
+    return reports[: kept_ending + 1] if kept_ending else reports
 
 
 def collect_evidence(config: RunConfig, reports: Sequence[RoundReport]) -> dict[FinalPart, PairedEvaluation]:
@@ -210,9 +241,8 @@ def judge_model(
         ]
     else:
         decisive = main
-        has_trade_off = any(finding.recommendation == TRADE_OFF for _, finding in problems)
-        if main.kind == "healthy" and not main.recommendation and has_trade_off:
-            decisive = main._replace(recommendation=TRADE_OFF)
+        if main.kind == "healthy" and not main.recommendation:
+            decisive = main._replace(recommendation=_find_reservation(evidence, round, problems, elsewhere))
         summary = _summarize(evidence, round, decisive, elsewhere, has_run=has_run)
         sentences = [f"{subject} is {main.kind}: {main.reason}."]
     if main.kind != "unchanged":
@@ -222,6 +252,7 @@ def judge_model(
     sentences += [f"At {use.name}, {finding.reason}." for use, finding in problems]
     if ON_OTHER_PROMPTS in elsewhere and main.kind != "unchanged":
         sentences.append(describe_other_prompts(elsewhere[ON_OTHER_PROMPTS], round))
+    sentences += describe_strength(final["held-out"])
     if shortcuts := _list_shortcuts(config, final):
         sentences.append(f"It was evaluated only with {' and '.join(shortcuts)}.")
     if config.adapter.init_from and config.adapter.reference == "start" and not has_run:  # a run's report says so
@@ -232,6 +263,22 @@ def judge_model(
     message = " ".join(sentences)
     advice = decisive.advice if has_run else _advise_without_run(evidence, round, decisive)
     return Verdict(kind=decisive.kind, round=round, summary=f"{summary}.", message=message, advice=advice)
+
+
+def _find_reservation(
+    evidence: History, round: int, problems: Sequence[tuple[Use, Finding]], elsewhere: Mapping[str, History]
+) -> str:
+    """Return the recommendation for a model without a certain loss in its main evaluation. Empty if all is well."""
+    if any(finding.recommendation == TRADE_OFF for _, finding in problems):
+        return TRADE_OFF
+    on_own_prompts = [evidence, *(other for place, other in elsewhere.items() if place != ON_OTHER_PROMPTS)]
+    if any(list_doubts(each, round) for each in on_own_prompts):
+        return WITH_CARE
+    if other := elsewhere.get(ON_OTHER_PROMPTS):
+        fallen = other.list_changed_rewards(round)[1]
+        if find_sample_fault(other, round) or any(other.base.meanings.get(name) == FOLLOWS_PROMPTS for name in fallen):
+            return ONLY_SIMILAR_PROMPTS
+    return ""
 
 
 def _name_model(config: RunConfig) -> str:
@@ -251,8 +298,8 @@ def _summarize(
     is_recommended_by_scores = finding.kind == "healthy" and template != WON_BLIND_TEST
     if is_recommended_by_scores and not _list_checking_judges(evidence, round):
         samples = f"its {evidence.base.modality}s{' in the report' if has_run else ''}"
-        conjunction = "and" if template == TRADE_OFF else "only if"
-        recommendation += f" {conjunction} {samples} look right, because {describe_sole_evidence(evidence)}"
+        conjunction = {"": " only if", TRADE_OFF: " and"}.get(finding.recommendation, ", and only if")
+        recommendation += f"{conjunction} {samples} look right, because {describe_sole_evidence(evidence)}"
 
     losses = list_losses(evidence, round)
     clauses = list(losses)
@@ -271,8 +318,10 @@ def _summarize(
 
 
 def _list_checking_judges(evidence: History, round: int) -> list[str]:
-    """Return the held-out rewards that have scored enough prompts to show a loss."""
-    return [name for name in evidence.judges if evidence.compare(name, round).count >= MIN_COUNT]
+    """Return the held-out rewards that have scored enough prompts to show a loss. The prompt check must have risen."""
+    risen, _ = evidence.list_changed_rewards(round)
+    judges = [name for name in evidence.judges if name in evidence.chosen_judges or name in risen]
+    return [name for name in judges if evidence.compare(name, round).count >= MIN_COUNT]
 
 
 def _classify(evidence: History, round: int, history: History) -> Finding:
@@ -372,7 +421,7 @@ def _needs_blind_votes(evidence: History) -> bool:
     heads = [reward for reward in config.rewards if reward.weight and reward.name == PREFERENCE_REWARD]
     if not heads or config.model.modality != "image":
         return False
-    return config.vote_reward in heads or not evidence.judges
+    return config.vote_reward in heads or not evidence.chosen_judges
 
 
 def _list_cautions(evidence: History, round: int, finding: Finding) -> list[str]:
@@ -382,7 +431,9 @@ def _list_cautions(evidence: History, round: int, finding: Finding) -> list[str]
         risen, fallen = evidence.list_changed_rewards(round)
         if not judges:
             cautions.append("There is no held-out reward to confirm the gain.")
-        elif unmoved := [name for name in judges if name not in risen + fallen]:
+        elif unmoved := [
+            name for name in judges if name not in (*risen, *fallen, *evidence.list_suspected_losses(round))
+        ]:
             cautions.append(f"Held out, and neither better nor worse: {', '.join(unmoved)}.")
     if finding.kind not in ("broken", "collapsed"):
         cautions += [f"{clause[0].upper()}{clause[1:]}." for clause in list_symptoms(evidence, round)]

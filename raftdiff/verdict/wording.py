@@ -13,9 +13,12 @@ from .evaluation import HELD_OUT_PAIRS
 from .faults import find_sample_fault, find_unscored
 from .health import (
     HIGH_NORM_RATIO,
+    NOTABLE_LAYOUT_RATIO,
     NOTABLE_TRIGGER_LEAK,
+    compute_layout_ratio,
     compute_norm_ratio,
     compute_trigger_leak,
+    describe_blanks,
     describe_truncation,
     find_diversity_loss,
 )
@@ -51,12 +54,27 @@ def list_losses(evidence: History, round: int) -> list[str]:
     clauses = _list_changes(evidence, fallen, "worse", opposed=risen)
     if not fallen and evidence.is_worse(round):
         clauses.append(f"{_name_objective(evidence)} got worse")
+    clauses += list_doubts(evidence, round)
     if unscored := find_unscored(evidence, round):
         clauses.append(f"{join_names(list(unscored))} failed on many of its samples")
     if find_diversity_loss(evidence.evaluations[round], evidence.base):
         clauses.append(f"{evidence.base.modality}s vary less")
+    elif compute_layout_ratio(evidence.evaluations[round], evidence.base) < NOTABLE_LAYOUT_RATIO:
+        clauses.append("images vary less in their layout")
     if compute_trigger_leak(evidence.evaluations[round]) >= NOTABLE_TRIGGER_LEAK:
         clauses.append("it also changes prompts without its trigger")
+    return clauses
+
+
+def list_doubts(evidence: History, round: int) -> list[str]:
+    """Name the signs of harm that are large, but not significant."""
+    clauses = []
+    for name in evidence.list_suspected_losses(round):
+        change = format_changes(evidence, round, [name])
+        meaning = None if name in evidence.config.penalties else evidence.base.meanings.get(name)
+        clauses.append(f"it possibly {meaning} worse, by {change}" if meaning else f"{change} may have got worse")
+    if blanks := describe_blanks(evidence.evaluations[round], evidence.base):
+        clauses.append(blanks)
     return clauses
 
 
@@ -64,7 +82,11 @@ def list_unmoved(evidence: History, round: int) -> list[str]:
     """Say which trained rewards got neither better nor worse."""
     risen, fallen = evidence.list_changed_rewards(round)
     met = evidence.list_met_rewards(round)
-    names = [name for name in evidence.config.trained_rewards if name not in risen + fallen + met]
+    names = [
+        name
+        for name in evidence.config.trained_rewards
+        if name not in (*risen, *fallen, *met, *evidence.list_suspected_losses(round))
+    ]
     clauses = [f"{join_names(names)} did not clearly change"] if names else []
     if met:
         clauses.append(f"the base model already meets {join_names(met)}")
@@ -132,6 +154,9 @@ def list_symptoms(evidence: History, round: int) -> list[str]:
     symptoms = []
     if loss := find_diversity_loss(evaluation, base):
         symptoms.append(f"its diversity is {1 - loss:.0%} of the base model's")
+    layout_ratio = compute_layout_ratio(evaluation, base)
+    if layout_ratio < NOTABLE_LAYOUT_RATIO:
+        symptoms.append(f"the variety in the layout of its images is {layout_ratio:.0%} of the base model's")
     if truncation := describe_truncation(evaluation, base):
         symptoms.append(truncation)
     norm_ratio = compute_norm_ratio(evaluation, base)
@@ -163,6 +188,7 @@ def describe_other_prompts(evidence: History, round: int) -> str:
         clauses.append(f"it is worse in {format_changes(evidence, round, fallen)}")
     elif evidence.is_worse(round):
         clauses.append(f"{describe_gain(evidence, evidence.compare(evidence.objective, round))}, a significant loss")
+    clauses += [] if fault else list_doubts(evidence, round)
     clauses += find_unscored(evidence, round).values()
     if not clauses and evidence.rewards:
         clauses.append(f"no loss in {join_names(evidence.rewards)} is significant")

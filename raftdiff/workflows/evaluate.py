@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
+from numbers import Real
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, cast, overload
 
 from raftdiff.assembly.build import build
 from raftdiff.assembly.devices import get_default_device
@@ -20,9 +22,9 @@ from raftdiff.config.schema import WEIGHT_SETTINGS, RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, WeightsError, short_repr
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward
-from raftdiff.core.types import Evaluation, Modality
+from raftdiff.core.types import Evaluation, FinalPart, Modality, PairedEvaluation, RoundReport
 from raftdiff.data.prompts import PromptSource, serialize_source
-from raftdiff.loop.evaluation.final_evaluation import repeat_final_evaluation
+from raftdiff.loop.evaluation.final_evaluation import open_final_evaluation, repeat_final_evaluation
 from raftdiff.loop.evaluation.references import restore_baseline
 from raftdiff.loop.folder.checkpointing import load_export_adapter
 from raftdiff.loop.folder.fingerprints import check_same_examples, check_same_initial_lora
@@ -30,9 +32,12 @@ from raftdiff.loop.folder.initial_lora import restore_initial_lora
 from raftdiff.loop.run import Run
 from raftdiff.reporting.cautions import add_cautions
 from raftdiff.reporting.run_record import read_run_record
+from raftdiff.reporting.strengths import StrengthComparison
 from raftdiff.runtime import _compat
+from raftdiff.runtime.devices.batches import explain_out_of_memory
 from raftdiff.runtime.devices.torch_state import default_torch_state
 from raftdiff.runtime.network.hub_kernels import block_hub_kernels
+from raftdiff.runtime.processes.distributed import detect_lost_peers
 from raftdiff.runtime.processes.sharding import is_sharded
 from raftdiff.storage.blind_votes import read_blind_test
 from raftdiff.storage.checkpoints import CheckpointManager
@@ -41,12 +46,13 @@ from raftdiff.storage.metrics import is_finished, read_finished_reports
 from raftdiff.storage.reference_matches import MatchStore
 from raftdiff.verdict.choice import correct_for_choice
 from raftdiff.verdict.history import History
-from raftdiff.verdict.verdict import Verdict, judge_model
+from raftdiff.verdict.verdict import Verdict, collect_evidence, judge_model, list_standing_reports
 
-from .evaluate_any import LoraSource, evaluate_any_lora
+from .evaluate_any import LoraSource, choose_report_path, evaluate_any_lora, load_any_lora
 from .progress import DisplayFactory, create_logging_display
 from .runs import RunLike, resolve_run_folder
 from .saved_run import SavedRun, borrow_pipeline, open_run
+from .strengths import LoadedLora, compare_strengths
 
 if TYPE_CHECKING:
     from raftdiff.pipelines.policy import PipelinePolicy
@@ -87,8 +93,14 @@ class LoraEvaluation:
         return "\n".join(self.list_closing_lines())
 
 
-@block_hub_kernels()
+@overload
+def evaluate_lora(lora: object, *, strength: Sequence[float], **options: Any) -> StrengthComparison: ...
+@overload
+def evaluate_lora(lora: object, *, strength: float = 1.0, **options: Any) -> LoraEvaluation: ...
+@block_hub_kernels()  # type: ignore[misc]  # it names the options
 @default_torch_state()
+@explain_out_of_memory()
+@detect_lost_peers()
 def evaluate_lora(
     lora: RunLike | object,
     *,
@@ -98,7 +110,7 @@ def evaluate_lora(
     model: str | Path | None = None,
     pipeline: object = None,
     round: int | None = None,
-    strength: float = 1.0,
+    strength: float | Sequence[float] = 1.0,
     seeds_per_prompt: int | None = None,
     guidance_scales: Sequence[float] | None = None,
     num_inference_steps: int | None = None,
@@ -112,7 +124,7 @@ def evaluate_lora(
     rewards: Mapping[str, Reward | Callable] | None = None,
     allow_code: bool = False,
     make_display: DisplayFactory = create_logging_display,
-) -> LoraEvaluation:
+) -> LoraEvaluation | StrengthComparison:
     """Compare a LoRA with the model without it, on the same prompts and seeds, like `raftdiff evaluate`.
 
     With `reward`, it judges any LoRA, and writes a report. Without it, it repeats the final evaluation of a run.
@@ -134,7 +146,8 @@ def evaluate_lora(
         model: the checkpoint to use the LoRA on. For a run, another one than its own, such as a fine-tune.
         pipeline: the loaded base model instead, or a pair of a language model and its tokenizer. It is left unchanged.
         round: the round of a run whose LoRA to use, from 1. Defaults to the one that the run exports.
-        strength: the factor that multiplies the LoRA's update; 0 is the base model.
+        strength: the factor that multiplies the LoRA's update; 0 is the base model. With a list, the model is
+            loaded once, and evaluated at each strength on the same seeds.
         seeds_per_prompt: a fixed number of samples for each prompt. By default, more are taken while the result is not
             clear, as in the final evaluation of a run.
         guidance_scales: the guidance scales to evaluate at.
@@ -145,13 +158,14 @@ def evaluate_lora(
         modality: with `reward`, what `model` generates, if not images.
         quantization: with `reward`, `nf4`, `int8` or `fp8`, for a `model` that does not fit otherwise.
         use_trigger: with `reward`, whether the prompts of both models get the trigger that the file states.
-        output: with `reward`, the folder of the report. By default, a new one in `runs/evaluations`.
+        output: with `reward` or several strengths, the folder of the report, instead of one in `runs/evaluations`.
         rewards: without `reward`, Reward objects or functions by name, for rewards of the run that are not registered.
         allow_code: whether names like `module:Class` may be imported.
         make_display: creates the progress display. Pass `raftdiff.create_display` for progress bars.
 
     Returns:
-        The evaluations of both models, the verdict, and the path of the report.
+        The evaluations of both models, the verdict, and the path of the report. For a list of strengths, a
+        `StrengthComparison` with the `results` at each, and the `recommended` one.
 
     Raises:
         ConfigError: an argument is invalid or missing, or the pipeline has no LoRA that can be turned off.
@@ -166,6 +180,9 @@ def evaluate_lora(
         >>> len(result.aligned[0].per_sample["clip"])
         4
     """
+    has_several_strengths = isinstance(strength, Iterable)
+    strengths = _check_strengths(strength if isinstance(strength, Iterable) else [strength])
+    output = None if output is None else expand_path(output)
     overrides: Sections = {
         "evaluation": {
             "seeds_per_prompt": seeds_per_prompt,
@@ -181,18 +198,28 @@ def evaluate_lora(
     }
     if reward is None:
         run = _require_run(lora)
-        if held_out_rewards or modality or quantization or output or not use_trigger:
+        if held_out_rewards or modality or quantization or (output and not has_several_strengths) or not use_trigger:
             raise ConfigError(
                 "a run is evaluated with its own rewards, model and triggers, and has its own report: to change these, "
                 "add --reward (in Python, reward=...)"
             )
-        opened = open_run(run, round=round, model=model, pipeline=pipeline)
-        return _evaluate_run(opened, strength, prompts, overrides, rewards, allow_code, make_display)
+        with (
+            open_run(run, round=round, model=model, pipeline=pipeline) as saved,
+            _load_run(saved, strengths, prompts, overrides, rewards, allow_code, make_display) as (loaded_run, loaded),
+        ):
+            if not has_several_strengths:
+                return _evaluate_run(saved, loaded_run, loaded, strengths[0], has_own_prompts=prompts is None)
+            if not loaded_run.config.trained_rewards:
+                raise ConfigError(
+                    "this run has no reward to compare strengths by: add --reward (in Python, reward=...)"
+                )
+            in_reports_folder = loaded_run.config.model_copy(update={"output": REPORTS_FOLDER})
+            return compare_strengths(loaded, strengths, choose_report_path(in_reports_folder, output, loaded.name))
 
     if rewards:
         raise ConfigError("rewards=... supplies those of a run, and reward=... replaces them: pass only one of them")
     trained, held_out, reward_objects = _describe_rewards(reward, held_out_rewards)
-    with _open_lora(lora, round=round, strength=strength, model=model, pipeline=pipeline) as source:
+    with _open_lora(lora, round=round, strengths=strengths, model=model, pipeline=pipeline) as source:
         values = _describe_generation(source, model, modality)
         if prompts is None:
             prompts = _get_run_prompts(source)
@@ -206,20 +233,38 @@ def evaluate_lora(
             RunConfig, {**values, "rewards": trained, "output": REPORTS_FOLDER}, where="evaluate"
         )
         config = override_config(config, "evaluate", **overrides)
-        with make_display(config) as display:
-            config, pair, verdict, report_path = evaluate_any_lora(
+        with (
+            make_display(config) as display,
+            load_any_lora(
                 source,
                 config,
                 prompts,
                 reward_objects,
                 use_trigger=use_trigger,
-                output=None if output is None else expand_path(output),
+                output=output,
                 allow_code=allow_code,
                 display=display,
-            )
+            ) as (loaded, report_path),
+        ):
+            if has_several_strengths:
+                return compare_strengths(loaded, strengths, report_path)
+            pair, verdict = evaluate_any_lora(loaded, strengths[0], report_path, source.describe(strengths[0]))
     return LoraEvaluation(
-        config=config, round=None, base=pair.base, aligned=pair.aligned, verdict=verdict, report_path=report_path
+        config=loaded.evaluation.context.config,
+        round=None,
+        base=pair.base,
+        aligned=pair.aligned,
+        verdict=verdict,
+        report_path=report_path,
     )
+
+
+def _check_strengths(values: Iterable[object]) -> list[float]:
+    given = list(values)
+    strengths = [float(value) for value in given if isinstance(value, Real) and math.isfinite(value)]
+    if not given or len(strengths) < len(given):
+        raise ConfigError(f"strength is {short_repr(given)}: give a number, or a list such as [0.6, 0.8, 1]")
+    return strengths
 
 
 # ------------------------------------------------------------------------------------------------ any LoRA
@@ -267,7 +312,7 @@ def _describe_rewards(
 
 @contextmanager
 def _open_lora(
-    lora: object, *, round: int | None, strength: float, model: str | Path | None, pipeline: object
+    lora: object, *, round: int | None, strengths: Sequence[float], model: str | Path | None, pipeline: object
 ) -> Iterator[LoraSource]:
     """Context manager that finds a LoRA and its model, and restores a model of the caller's on exit."""
     if isinstance(lora, RunLike) and _is_run(lora):
@@ -276,7 +321,7 @@ def _open_lora(
                 file = saved.find_lora()
             else:
                 file = expand_path(lora)
-            yield LoraSource(file=file, pipeline=saved.pipeline, strength=strength, run=saved)
+            yield LoraSource(file=file, pipeline=saved.pipeline, run=saved)
         return
     if round is not None:
         raise ConfigError("a round chooses among the LoRAs of a run: give its folder, or remove the round")
@@ -286,9 +331,9 @@ def _open_lora(
                 f"{lora} belongs to no run, so name its model with --model (in Python, model=... or pipeline=...)"
             )
         with nullcontext() if pipeline is None else borrow_pipeline(_check_loaded(pipeline)) as borrowed:
-            yield LoraSource(file=expand_path(lora), pipeline=borrowed, strength=strength)
+            yield LoraSource(file=expand_path(lora), pipeline=borrowed)
         return
-    if model is not None or pipeline is not None or strength != 1:
+    if model is not None or pipeline is not None or strengths != [1]:
         raise ConfigError(
             "a model with a LoRA loaded is evaluated as it is: remove model, pipeline and strength, and scale its LoRA "
             "with set_adapters()"
@@ -335,60 +380,88 @@ def _get_run_prompts(source: LoraSource) -> PromptSource:
 # ------------------------------------------------------------------------------------------------ the LoRA of a run
 
 
-def _evaluate_run(
-    opened: AbstractContextManager[SavedRun],
-    strength: float,
+@contextmanager
+def _load_run(
+    saved: SavedRun,
+    strengths: Sequence[float],
     prompts: PromptSource | None,
     overrides: Sections,
     rewards: Mapping[str, Reward | Callable] | None,
     allow_code: bool,
     make_display: DisplayFactory,
-) -> LoraEvaluation:
-    with opened as saved:
-        round = saved.find_round()
-        targets = _list_earlier_targets(saved, round)
-        config = override_config(restore_initial_lora(saved.config), "evaluate", adapter={"targets": targets})
-        config = override_config(config, "evaluate", **overrides)
-        if prompts is not None:
-            evaluation = {"prompts": serialize_source(prompts), "other_prompts": []}
-            config = override_config(config, "evaluate", evaluation=evaluation)
-        history = History.from_reports(saved.config, read_finished_reports(saved.config.folder))
-        num_candidates = max(1, len(history.rounds)) if prompts is None else 1
-        if prompts is not None:
-            config = _unset(config, "num_interim_prompts")
-        if overrides["model"]["height"] or overrides["model"]["width"]:
-            config = _unset(config, "full_size")
-        with make_display(config) as display:
-            loaded_run = build(
-                config, pipeline=saved.pipeline, rewards=rewards, allow_code=allow_code, trains=False, display=display
-            )
-            if prompts is not None:
-                with suppress(DataError):  # the run's training prompts may not be on this machine
-                    training_prompts, _ = build_prompts(saved.config)
-                    loaded_run = replace(loaded_run, prompts=training_prompts)
-            _load_adapter(saved, loaded_run, round, strength)
-            final = repeat_final_evaluation(loaded_run, round, num_candidates)
-    if prompts is None:
-        final["held-out"] = correct_for_choice(history, final["held-out"])
+) -> Iterator[tuple[Run, LoadedLora]]:
+    """Context manager that builds a run for its evaluation, and yields it with its LoRA."""
+    round = saved.find_round()
+    targets = _list_earlier_targets(saved, round)
+    config = override_config(restore_initial_lora(saved.config), "evaluate", adapter={"targets": targets})
+    config = override_config(config, "evaluate", **overrides)
+    if prompts is not None:
+        evaluation = {"prompts": serialize_source(prompts), "other_prompts": []}
+        config = _unset(override_config(config, "evaluate", evaluation=evaluation), "num_interim_prompts")
+    if overrides["model"]["height"] or overrides["model"]["width"]:
+        config = _unset(config, "full_size")
+    history = History.from_reports(saved.config, _read_reports(saved))
+    record = read_run_record(saved.config.paths)
     # Votes say nothing about another use of the LoRA.
     changes = (prompts, overrides["evaluation"]["guidance_scales"], *overrides["sampling"].values())
-    is_as_voted = strength == 1 and not saved.is_other_model and all(value is None for value in changes)
+    is_as_voted = strengths == [1] and not saved.is_other_model and all(value is None for value in changes)
     blind_test = read_blind_test(saved.config.paths) if is_as_voted else None
-    record = read_run_record(saved.config.paths)
-    loaded_run.checks.extend(record.checks if record else ())
-    verdict = add_cautions(
-        judge_model(replace(history, config=config), final, blind_test),
-        checks=loaded_run.checks,
-        overlap_warning=loaded_run.overlap_warning,
-        matches=MatchStore(saved.config.folder) if is_as_voted else None,
-    )
+
+    def judge(final: Mapping[FinalPart, PairedEvaluation]) -> Verdict:
+        held_out = correct_for_choice(history, final["held-out"]) if prompts is None else final["held-out"]
+        return add_cautions(
+            judge_model(replace(history, config=config), {**final, "held-out": held_out}, blind_test),
+            checks=run.checks,
+            lacks_prompt_check=run.lacks_prompt_check,
+            overlap_warning=run.overlap_warning,
+            matches=MatchStore(saved.config.folder) if is_as_voted else None,
+        )
+
+    with make_display(config) as display:
+        run = build(
+            config, pipeline=saved.pipeline, rewards=rewards, allow_code=allow_code, trains=False, display=display
+        )
+        run.checks.extend(record.checks if record else ())
+        if prompts is not None:
+            with suppress(DataError):  # the run's training prompts may not be on this machine
+                training_prompts, _ = build_prompts(saved.config)
+                run = replace(run, prompts=training_prompts)
+        set_strength = _prepare_adapter(saved, run, round, strengths)
+        with open_final_evaluation(run, round) as final_evaluation:
+            yield run, LoadedLora(name=config.name, evaluation=final_evaluation, set_strength=set_strength, judge=judge)
+
+
+def _read_reports(saved: SavedRun) -> Sequence[RoundReport]:
+    """Read the reports that have chosen the round to evaluate."""
+    reports = read_finished_reports(saved.config.folder)
+    return list_standing_reports(reports) if saved.round is None else reports
+
+
+def _evaluate_run(
+    saved: SavedRun, run: Run, lora: LoadedLora, strength: float, *, has_own_prompts: bool
+) -> LoraEvaluation:
+    reports = _read_reports(saved)
+    history = History.from_reports(saved.config, reports)
+    # A LoRA that is exported at a lower strength has its verdict from the seeds of the confirmation.
+    exported = collect_evidence(saved.config, reports)["held-out"]
+    evaluation = replace(lora.evaluation, is_confirmation=saved.round is None and exported.strength != 1)
+    lora.set_strength(strength)
+    final = repeat_final_evaluation(run, evaluation, max(1, len(history.rounds)) if has_own_prompts else 1)
+    if saved.round is None and strength == 1:  # the verdict says how the run has chosen the strength of its file
+        final["held-out"] = replace(
+            final["held-out"],
+            strength=exported.strength,
+            tried_strengths=exported.tried_strengths,
+            full_strength_harm=exported.full_strength_harm,
+        )
+    pair = correct_for_choice(history, final["held-out"]) if has_own_prompts else final["held-out"]
     return LoraEvaluation(
-        config=config,
-        round=round,
-        base=final["held-out"].base,
-        aligned=final["held-out"].aligned,
-        verdict=verdict,
-        overlap_warning=loaded_run.overlap_warning,
+        config=run.config,
+        round=evaluation.round,
+        base=pair.base,
+        aligned=pair.aligned,
+        verdict=lora.judge(final),
+        overlap_warning=run.overlap_warning,
     )
 
 
@@ -415,8 +488,8 @@ def _unset(config: RunConfig, evaluation_setting: str) -> RunConfig:
     return config.model_copy(update={"evaluation": config.evaluation.model_copy(update={evaluation_setting: None})})
 
 
-def _load_adapter(saved: SavedRun, run: Run, round: int, strength: float) -> None:
-    """Verify the model of a run, and load the adapter of a round and the baselines of its rewards."""
+def _prepare_adapter(saved: SavedRun, run: Run, round: int, strengths: Sequence[float]) -> Callable[[float], object]:
+    """Verify the model of a run, and restore its rewards. Returns a function that loads its adapter at a strength."""
     from raftdiff.pipelines.lora.apply import scale_lora
     from raftdiff.pipelines.lora.lora import Lora
     from raftdiff.pipelines.lora.read import read_lora
@@ -430,11 +503,12 @@ def _load_adapter(saved: SavedRun, run: Run, round: int, strength: float) -> Non
             saved.verify(policy.pipeline)
     for reward in run.reference_rewards:
         restore_baseline(reward, saved.config.folder)
-    if not isinstance(policy.adapter, Lora):
-        if strength != 1 or saved.is_other_model:
+    adapter = policy.adapter
+    if not isinstance(adapter, Lora):
+        if strengths != [1] or saved.is_other_model:
             raise ConfigError("adapter.method: full trains no LoRA, so it has no strength and fits no other model")
         policy.load_adapter(load_export_adapter(CheckpointManager(saved.config.paths.checkpoints).load(round)))
-        return
+        return lambda strength: None
 
-    lora = _find_lora(saved, round)
-    policy.adapter.load_weights(scale_lora(policy.pipeline, read_lora(lora, policy.pipeline), strength))
+    weights = read_lora(_find_lora(saved, round), policy.pipeline)
+    return lambda strength: adapter.load_weights(scale_lora(policy.pipeline, weights, strength))

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import copy
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from raftdiff.assembly.build import build_sampler, load_model
 from raftdiff.assembly.checks import check_rewards
 from raftdiff.assembly.devices import build_accelerator, resolve_device, resolve_dtypes
+from raftdiff.assembly.prompt_check import load_prompt_check
 from raftdiff.assembly.prompts import add_triggers, build_other_prompts, load_model_prompts
 from raftdiff.assembly.rewards import build_reward
 from raftdiff.assembly.triggers import (
@@ -27,9 +29,11 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward, WeightedReward
-from raftdiff.core.types import PairedEvaluation, Prompt
+from raftdiff.core.types import FinalPart, PairedEvaluation, Prompt
 from raftdiff.data.prompts import PromptSource
+from raftdiff.loop.budget import count_many_seed_images
 from raftdiff.loop.evaluation.final_evaluation import FinalEvaluation
+from raftdiff.loop.evaluation.many_seeds import draw_many_seeds
 from raftdiff.loop.evaluation.references import set_reward_baselines
 from raftdiff.loop.trial import check_rewards_score_alone
 from raftdiff.reporting.cautions import add_cautions
@@ -41,8 +45,7 @@ from raftdiff.reward_models.requirements import (
     list_columns,
 )
 from raftdiff.runtime.checks import CheckLog
-from raftdiff.runtime.devices.batches import explain_out_of_memory
-from raftdiff.runtime.processes.distributed import detect_lost_peers, shared_temporary_directory
+from raftdiff.runtime.processes.distributed import shared_temporary_directory
 from raftdiff.runtime.processes.interrupts import handle_stop_signals
 from raftdiff.stages.context import Context, Display
 from raftdiff.storage.file_errors import wrap_os_errors
@@ -51,6 +54,7 @@ from raftdiff.verdict.history import History
 from raftdiff.verdict.verdict import Verdict, judge_model
 
 from .saved_run import SavedRun
+from .strengths import LoadedLora
 
 if TYPE_CHECKING:
     from raftdiff.pipelines.adapted_sampler import LoraSampler
@@ -66,7 +70,6 @@ class LoraSource:
     """Its file or folder. None if it is loaded into `pipeline`."""
     pipeline: Any = None
     """The caller's loaded model, instead of `model.path`."""
-    strength: float = 1.0
     run: SavedRun | None = None
     """The run that trained it, if any, whose base model is verified."""
 
@@ -79,15 +82,13 @@ class LoraSource:
             return self.run.config.name
         return name_lora(self.file) if self.file else "lora"
 
-    @property
-    def description(self) -> str:
-        """What is judged, for its report."""
-        return f"{self.file} at strength {self.strength:g}" if self.file else "the LoRA that was loaded into it"
+    def describe(self, strength: float) -> str:
+        """Say what is judged, for its report."""
+        return f"{self.file} at strength {strength:g}" if self.file else "the LoRA that was loaded into it"
 
 
-@explain_out_of_memory()
-@detect_lost_peers()
-def evaluate_any_lora(
+@contextmanager
+def load_any_lora(
     lora: LoraSource,
     config: RunConfig,
     prompts: PromptSource,
@@ -97,11 +98,11 @@ def evaluate_any_lora(
     output: Path | None,
     allow_code: bool,
     display: Display,
-) -> tuple[RunConfig, PairedEvaluation, Verdict, Path]:
-    """Give a LoRA the final evaluation of a run, and write a report. See `evaluate_lora` for the arguments and errors.
+) -> Iterator[tuple[LoadedLora, Path]]:
+    """Context manager that loads a LoRA, its model and the rewards. See `evaluate_lora` for the arguments and errors.
 
-    Returns:
-        The settings that were used, the evaluations on `prompts`, the verdict, and the path of the report.
+    Yields:
+        The LoRA, and the path for its report.
     """
     from raftdiff.pipelines.lora.files import find_lora_file
 
@@ -123,9 +124,11 @@ def evaluate_any_lora(
     config = fill_rounds(config, num_held_out=len(held_out))
     rewards = load_rewards(config, held_out, reward_objects, device=str(device), allow_code=allow_code, display=display)
 
+    trained, judges = rewards[: len(config.rewards)], rewards[len(config.rewards) :]
+    prompt_check = load_prompt_check(config, held_out, lora.pipeline, trained, judges, display)
     checks = CheckLog()
     with (
-        _load_policy(lora, file, config, str(device)) as policy,
+        _load_policy(lora, file, config, str(device)) as (policy, set_strength),
         shared_temporary_directory(accelerator, Path(config.output)) as scratch,
         handle_stop_signals() as stop,
         checks.activate(strict=config.strict_checks),
@@ -142,8 +145,8 @@ def evaluate_any_lora(
         display.on_forecast(0.0, 0.0, is_final=True)
         evaluation = FinalEvaluation(
             policy=policy,
-            rewards=rewards[: len(config.rewards)],
-            held_out_rewards=rewards[len(config.rewards) :],
+            rewards=trained,
+            held_out_rewards=[*judges, *prompt_check.rewards],
             prompts=held_out,
             other_prompts=other_prompts,
             is_offline=True,  # what the LoRA was trained on is not known
@@ -152,14 +155,31 @@ def evaluate_any_lora(
             round=1,
             name="the LoRA",
         )
-        final = dict(evaluation.take_remaining_looks({}))
-        pair = final["held-out"]
-        verdict = add_cautions(judge_model(History.from_pair(config, pair), final), checks=checks)
-        if accelerator.is_main_process:
-            write_evaluation_report(
-                report_path, config, pair, verdict, title=lora.name, lora=lora.description, folder=folder
-            )
-    return config, pair, verdict, report_path
+
+        def judge(final: Mapping[FinalPart, PairedEvaluation]) -> Verdict:
+            verdict = judge_model(History.from_pair(config, final["held-out"]), final)
+            return add_cautions(verdict, checks=checks, lacks_prompt_check=prompt_check.has_failed)
+
+        yield LoadedLora(name=lora.name, evaluation=evaluation, set_strength=set_strength, judge=judge), report_path
+
+
+def evaluate_any_lora(
+    lora: LoadedLora, strength: float, report_path: Path, description: str
+) -> tuple[PairedEvaluation, Verdict]:
+    """Give a LoRA the final evaluation of a run, and write a report. Returns the results on its prompts."""
+    evaluation = lora.evaluation
+    context = evaluation.context
+    lora.set_strength(strength)
+    final = dict(evaluation.take_remaining_looks({}))
+    pair = final["held-out"]
+    if count_many_seed_images(context.config, len(evaluation.prompts)):
+        draw_many_seeds(evaluation.policy, evaluation.prompts[0], pair, context, evaluation.folder)
+    verdict = lora.judge(final)
+    if context.is_main:
+        write_evaluation_report(
+            report_path, context.config, pair, verdict, title=lora.name, lora=description, folder=evaluation.folder
+        )
+    return pair, verdict
 
 
 def choose_report_path(config: RunConfig, output: Path | None, name: str) -> Path:
@@ -217,13 +237,15 @@ def _try_rewards(policy: LoraSampler, rewards: Sequence[WeightedReward], prompt:
 
 
 @contextmanager
-def _load_policy(lora: LoraSource, file: Path | None, config: RunConfig, device: str) -> Iterator[LoraSampler]:
-    """Context manager that loads the model and the weights in `file` as `raftdiff sample` does."""
+def _load_policy(
+    lora: LoraSource, file: Path | None, config: RunConfig, device: str
+) -> Iterator[tuple[LoraSampler, Callable[[float], None]]]:
+    """Context manager that loads the model and the weights in `file`, and yields it with a setter of their strength."""
     from raftdiff.pipelines.adapted_sampler import LoraSampler, check_has_separate_lora
     from raftdiff.pipelines.lora.apply import AttachedLokr, scale_lora
     from raftdiff.pipelines.lora.companions import use_chat_template
     from raftdiff.pipelines.lora.lokr import is_lokr, read_lokr
-    from raftdiff.pipelines.lora.lora import inject_frozen_lora, list_adapters
+    from raftdiff.pipelines.lora.lora import inject_frozen_lora, list_adapters, load_frozen_lora
     from raftdiff.pipelines.lora.read import read_lora
     from raftdiff.runtime.devices.memory import list_modules, list_text_encoders
 
@@ -240,9 +262,9 @@ def _load_policy(lora: LoraSource, file: Path | None, config: RunConfig, device:
         )
     else:
         if is_lokr(file):
-            updates = read_lokr(file, pipeline, lora.strength)
+            updates = read_lokr(file, pipeline, 1.0)
         else:
-            weights = scale_lora(pipeline, read_lora(file, pipeline), lora.strength)
+            weights = read_lora(file, pipeline)
         adapted = [getattr(pipeline, component) for component in {name.split(".")[0] for name in (*weights, *updates)}]
         if config.model.modality == "text":
             use_chat_template(pipeline.tokenizer, file)
@@ -253,11 +275,16 @@ def _load_policy(lora: LoraSource, file: Path | None, config: RunConfig, device:
     sampler = build_sampler(config.model_copy(update={"adapter": adapter}), pipeline)
     if lora.run and config.model.quantization in (None, lora.run.config.model.quantization):
         lora.run.verify(sampler.pipeline)
-    inject_frozen_lora(sampler.pipeline, weights, ADAPTER_NAME)
+    inject_frozen_lora(sampler.pipeline, copy.deepcopy(weights), ADAPTER_NAME)  # the model takes these tensors over
     for module in list_modules(sampler.pipeline):
         module.eval()  # peft adds layers in training mode
     lokr = AttachedLokr(sampler.pipeline, updates)
+
+    def set_strength(strength: float) -> None:
+        lokr.strength = strength
+        load_frozen_lora(sampler.pipeline, scale_lora(sampler.pipeline, weights, strength), ADAPTER_NAME)
+
     try:
-        yield LoraSampler(sampler, lokr)
+        yield LoraSampler(sampler, lokr), set_strength
     finally:
         lokr.remove()

@@ -33,8 +33,10 @@ from raftdiff.reporting.model_card import (
     build_modelspec,
     build_provenance,
     format_mismatch_warning,
+    format_model_card,
     format_skipped_layers,
 )
+from raftdiff.reporting.result import Result
 from raftdiff.reporting.sidecars import write_sidecars
 from raftdiff.reporting.usage import PATH_PLACEHOLDER, get_public_name
 from raftdiff.runtime.devices.memory import list_modules
@@ -166,10 +168,12 @@ def convert_for_comfyui(run: RunLike, output: Path, *, round: int | None = None)
 
 
 def _list_saved_samples(config: RunConfig, lora: Path) -> list[Sample]:
-    """List the held-out samples of a LoRA's round."""
-    base_evaluation = read_finished_reports(config.folder)[0].evaluations[0]
-    store = open_evaluation_store(config.folder, base_evaluation.guidance_scale)
-    return store.list_samples(read_meta(lora)["round"])
+    """List the held-out samples of a LoRA's round, at the strength of its weights."""
+    reports = read_finished_reports(config.folder)
+    meta = read_meta(lora)
+    if "strength" in meta:
+        return Result.from_reports(config, reports).list_samples()[1]
+    return open_evaluation_store(config.folder, reports[0].evaluations[0].guidance_scale).list_samples(meta["round"])
 
 
 def _format_suffix(round: int | None, strength: float) -> str:
@@ -218,10 +222,14 @@ def _write_lora_folder(saved: SavedRun, strength: float, target: Path, dtype: Dt
             policy.export(staging, build_provenance(saved.config), dtype=dtype)
         for file in staging.glob("*.safetensors"):
             sort_header(file)
-        for name in (MODEL_CARD_FILE, PREVIEW_FILE):
-            # They show the results at full strength.
-            if (lora / name).exists() and strength == 1 and not _has_settings(lora):
-                shutil.copy(lora / name, staging)
+        if strength != 1:
+            result = Result.from_reports(saved.config, read_finished_reports(saved.config.folder))
+            card = format_model_card(result, has_preview=False, difference=None, strength=strength, round=saved.round)
+            (staging / MODEL_CARD_FILE).write_text(card, encoding="utf-8")
+        elif not _has_settings(lora):
+            for name in (MODEL_CARD_FILE, PREVIEW_FILE):
+                if (lora / name).exists():
+                    shutil.copy(lora / name, staging)
 
 
 @contextmanager

@@ -26,7 +26,7 @@ from transformers import AutoModelForZeroShotObjectDetection, AutoProcessor
 from raftdiff.config.schema import Dtype
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.registry import validate_type
-from raftdiff.core.reward import ModelSize, SampleReward
+from raftdiff.core.reward import FOLLOWS_PROMPTS, ModelSize, SampleReward
 from raftdiff.core.types import Modality, Prompt, Sample
 from raftdiff.reward_models import outputs
 from raftdiff.reward_models.encoders import load_clip_encoder
@@ -68,7 +68,7 @@ class GenEvalReward(SampleReward):
     """Fraction of the prompt's objects, counts, colors and positions that the image gets right (GenEval)."""
 
     name = "geneval"
-    meaning = "follows prompts"
+    meaning = FOLLOWS_PROMPTS
     modality: Modality = "image"
     requirement = require("the column `include` or `exclude`", _lists_objects)
 

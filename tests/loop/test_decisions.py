@@ -7,6 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from raftdiff.assembly.prompts import MIN_HELD_OUT
 from raftdiff.core.types import Moments, Phase
 from raftdiff.loop.early_stopping import Decision, decide
 from support.simulated_runs import SimulatedRun
@@ -58,6 +59,11 @@ def test_run_stops_if_the_round_to_go_back_to_has_no_checkpoint():
     run = SimulatedRun(prompts=48).add(clip=0).add(clip=-1)
     assert [decision.action for decision in steer(run)] == ["go back"]
     assert [decision.action for decision in steer(run, first_saved_round=1)] == ["stop"]
+
+
+def test_smallest_held_out_set_protects_a_run():
+    run = SimulatedRun(prompts=MIN_HELD_OUT, seeds=4).add(clip=0, oracle=0).add(clip=2, oracle=-1.5)
+    assert [decision.action for decision in steer(run)] == ["go back"]
 
 
 def test_accepted_loss_is_no_harm():

@@ -131,7 +131,7 @@ def make_hacking_config(output: Path):
         prompts={"source": [f"shape {index}" for index in range(8)]},
         sampling={"samples_per_prompt": 8},
         training={"steps": 5, "learning_rate": 0.1},
-        evaluation={"held_out_rewards": [{"name": "moderate"}], "min_diversity": 0},
+        evaluation={"held_out_rewards": [{"name": "moderate"}], "min_diversity": 0, "early_stopping": False},
     )
 
 

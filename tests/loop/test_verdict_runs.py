@@ -110,8 +110,9 @@ def test_short_phrase_whose_score_varies_with_the_prompt_is_a_collapse(tmp_path)
     result = run_rounds(build(config, rewards={"phrase": FunctionReward(resemble, "phrase")}))
     answers = Counter(sample.text for sample in open_evaluation_store(result.folder, 1.0).list_samples(7))
     assert sum(count for _, count in answers.most_common(2)) >= 20, answers
-    assert result.aligned[0].statistics[DUPLICATES] > 0.25, answers  # so the phrases did not count as labels
-    assert result.verdict.kind == "collapsed"
+    assert result.exported.evaluations[0].statistics[DUPLICATES] > 0.25, answers  # so the phrases are no labels
+    assert "At its full strength, the diversity" in result.verdict.message
+    assert result.aligned[0].statistics[DUPLICATES] < 0.25  # at the strength that it exports
 
 
 def test_format_reward_that_base_model_always_passes_keeps_its_unit(tmp_path):

@@ -545,7 +545,7 @@ def test_loss_on_other_prompts_is_named_but_is_no_veto(scores, norm, end, clause
     other = SimulatedRun({}).add(**dict.fromkeys(scores, 0)).add(norm=norm, **scores)
     verdict = SimulatedRun().add(clip=0).add(clip=2).finish("other-prompts", other).verdict
     assert verdict.kind == "healthy"
-    assert verdict.summary == f"{UNCONFIRMED}: clip got better{end}"
+    assert verdict.summary.endswith(f"only the trained rewards confirm the gain: clip got better{end}")
     assert clause in verdict.message
 
 

@@ -7,7 +7,7 @@ repeats at most one batch. All processes must call these functions.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -33,37 +33,43 @@ from raftdiff.stages.reward_values import compute_reward_values
 from raftdiff.storage.samples import SampleStore
 from raftdiff.verdict.sequential import choose_next_look, list_full_size_looks, list_other_looks, needs_fresh_seeds
 
-from .interim import add_side_metrics, evaluate_interim
+from .interim import add_side_metrics_to_pair, evaluate_interim
 from .references import set_baselines
 
 FRESH_SEED_OFFSET = 2**33
+CONFIRMATION_SEED_OFFSET = 2**34
 
 
-def repeat_final_evaluation(run: Run, round: int, num_candidates: int) -> dict[FinalPart, PairedEvaluation]:
-    """Evaluate the policy as a run evaluates its result, on the same seeds, but without writing to its folder.
-
-    The policy must have the adapter of `round`. The run has evaluated `num_candidates` rounds on these prompts.
-    """
-    config = run.config
+@contextmanager
+def open_final_evaluation(run: Run, round: int) -> Iterator[FinalEvaluation]:
+    """Context manager that prepares the final evaluation of a round in a temporary folder, instead of the run's."""
     with (
         explain_out_of_memory(),
         detect_lost_peers(),
-        shared_temporary_directory(run.accelerator, config.folder.parent) as scratch,
+        shared_temporary_directory(run.accelerator, run.config.folder.parent) as scratch,
         handle_stop_signals() as stop,
         run.offloading,
     ):
         context = run.create_context(stop)
-        folder = Path(scratch)
-        set_baselines(run, context, folder)
-        final: dict[FinalPart, PairedEvaluation] = {}
-        if not needs_fresh_seeds(config, len(run.held_out), num_candidates):
-            final["held-out"] = replace(evaluate_interim(run, context, folder, round), num_candidates=num_candidates)
-        final |= dict(FinalEvaluation.of_run(run, context, folder, round).take_remaining_looks(final))
-        held_out = final["held-out"]
-        with run.policy.reference():
-            base = add_side_metrics(run, context, folder, 0, held_out.base)
-        aligned = add_side_metrics(run, context, folder, round, held_out.aligned)
-        return {**final, "held-out": replace(held_out, base=base, aligned=aligned)}
+        set_baselines(run, context, Path(scratch))
+        yield FinalEvaluation.of_run(run, context, Path(scratch), round)
+
+
+def repeat_final_evaluation(
+    run: Run, evaluation: FinalEvaluation, num_candidates: int
+) -> dict[FinalPart, PairedEvaluation]:
+    """Evaluate the policy as a run evaluates its result, on the same seeds.
+
+    The policy must have the adapter to evaluate. The run has evaluated `num_candidates` rounds on these prompts.
+    """
+    context = evaluation.context
+    folder = evaluation.get_folder("held-out")
+    final: dict[FinalPart, PairedEvaluation] = {}
+    if not needs_fresh_seeds(run.config, len(run.held_out), num_candidates) and not evaluation.is_confirmation:
+        interim = evaluate_interim(run, context, evaluation.folder, evaluation.round)
+        final["held-out"] = replace(interim, num_candidates=num_candidates)
+    final |= dict(evaluation.take_remaining_looks(final))
+    return {**final, "held-out": add_side_metrics_to_pair(run, context, folder, final["held-out"])}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -85,6 +91,10 @@ class FinalEvaluation:
     """The number under which the model's samples are stored."""
     name: str
     """What messages call the model."""
+    strength: float = 1.0
+    """The factor by which the policy's adapter is scaled, if several strengths are evaluated in `folder`."""
+    is_confirmation: bool = False
+    """Whether to take other seeds than those that have chosen the strength."""
 
     @classmethod
     def of_run(cls, run: Run, context: Context, folder: Path, round: int) -> FinalEvaluation:
@@ -101,6 +111,11 @@ class FinalEvaluation:
             round=round,
             name=f"round {round}",
         )
+
+    def get_folder(self, part: FinalPart, *, of_base: bool = False) -> Path:
+        """Return the folder of a part's samples. All strengths share those of the base model."""
+        strength = 1.0 if of_base else self.strength
+        return RunPaths(self.folder).final_part(part, strength, is_confirmation=self.is_confirmation)
 
     def take_remaining_looks(
         self,
@@ -162,14 +177,15 @@ class FinalEvaluation:
 
     @property
     def _seed(self) -> int:
-        return self.context.config.seed + FRESH_SEED_OFFSET
+        return self.context.config.seed + (CONFIRMATION_SEED_OFFSET if self.is_confirmation else FRESH_SEED_OFFSET)
 
     @property
     def _first_scale(self) -> float:
         return next(iter(self.context.config.evaluation.guidance_scales), self.policy.guidance_scale)
 
     def _log(self, where: str) -> None:
-        self.context.display.log(f"evaluating {self.name} {where}")
+        name = self.name if self.strength == 1 else f"{self.name} at strength {self.strength:g}"
+        self.context.display.log(f"{'confirming' if self.is_confirmation else 'evaluating'} {name} {where}")
 
     def _evaluate(self, part: FinalPart, num_seeds: int, **changes: Any) -> PairedEvaluation:
         with_defaults = partial(
@@ -182,11 +198,12 @@ class FinalEvaluation:
             seeds_per_prompt=num_seeds,
             seed=self._seed,
             round=self.round,
-            folder=RunPaths(self.folder).final / part,
+            folder=self.get_folder(part),
+            base_folder=self.get_folder(part, of_base=True),
             is_offline=self.is_offline,
             context=self.context,
         )
-        return with_defaults(**changes).pair
+        return replace(with_defaults(**changes).pair, strength=self.strength)
 
     def _evaluate_full_size(self, num_seeds: int) -> PairedEvaluation | None:
         config = self.context.config
@@ -207,11 +224,14 @@ class FinalEvaluation:
         self._log(f"on {len(self.other_prompts)} prompts of other kinds")
         scale = self._first_scale
         jobs = make_evaluation_jobs(self.other_prompts, num_seeds, seed=self._seed, sizes=context.config.sampling.sizes)
-        store = context.open_evaluation_store(RunPaths(self.folder).final / "other-prompts", scale)
+        stores = {
+            round: context.open_evaluation_store(self.get_folder("other-prompts", of_base=round == 0), scale)
+            for round in (0, self.round)
+        }
 
         def generate(round: int) -> list[Sample]:
             context.display.stage(round, "evaluate", len(jobs))
-            return run_jobs(context, self.policy, jobs, store, round, guidance_scale=scale)
+            return run_jobs(context, self.policy, jobs, stores[round], round, guidance_scale=scale)
 
         with context.cost_tracker.stage("evaluate"):
             with self.policy.reference():
@@ -220,7 +240,7 @@ class FinalEvaluation:
                 context.display.log("the base model has no valid sample for these prompts, so they are left out")
                 return None
             samples = {0: base_samples, self.round: generate(self.round)}
-            usable = _find_usable_rewards([*self.rewards, *self.held_out_rewards], context, store, samples)
+            usable = _find_usable_rewards([*self.rewards, *self.held_out_rewards], context, stores, samples)
         return self._evaluate(
             "other-prompts",
             num_seeds,
@@ -235,7 +255,10 @@ class FinalEvaluation:
 
 
 def _find_usable_rewards(
-    rewards: Sequence[WeightedReward], context: Context, store: SampleStore, samples: Mapping[int, Sequence[Sample]]
+    rewards: Sequence[WeightedReward],
+    context: Context,
+    stores: Mapping[int, SampleStore],
+    samples: Mapping[int, Sequence[Sample]],
 ) -> set[str]:
     """Score both models' samples, by round. A user's reward may know only the prompts of the run."""
     # Other prompts need not resemble the example images.
@@ -245,7 +268,7 @@ def _find_usable_rewards(
         values = {}
         for round, each in samples.items():
             context.display.stage(round, "score held-out", len(each) * len(rewards))
-            values[round] = compute_reward_values(context, each, rewards, store, round)
+            values[round] = compute_reward_values(context, each, rewards, stores[round], round)
         return {name for name, value_N in values[0].items() if not value_N.isnan().all()}
 
     with suppress(ScoringError):

@@ -69,6 +69,13 @@ def add_side_metrics(
     return _add_change_without_trigger(run, context, folder, round, first), *others
 
 
+def add_side_metrics_to_pair(run: Run, context: Context, folder: Path, pair: PairedEvaluation) -> PairedEvaluation:
+    """Call `add_side_metrics` for the base model and for the policy as it is now."""
+    with run.policy.reference():
+        base = add_side_metrics(run, context, folder, 0, pair.base)
+    return replace(pair, base=base, aligned=add_side_metrics(run, context, folder, pair.round, pair.aligned))
+
+
 def _add_change_without_trigger(
     run: Run, context: Context, folder: Path, round: int, evaluation: Evaluation
 ) -> Evaluation:

@@ -20,6 +20,8 @@ from raftdiff.storage.learner_states import migrate_state
 from raftdiff.verdict.faults import choose_export_round, choose_rollback_round
 from raftdiff.verdict.history import History
 
+from .earlier_result import find_recommended_ending
+
 
 def save_checkpoint(run: Run, context: Context, round: int, step: int, reports: Sequence[RoundReport]) -> None:
     """Save a checkpoint after `round` finished rounds and `step` optimizer steps of the next one.
@@ -59,7 +61,12 @@ def save_run_record(run: Run) -> None:
     """Store what `Result.from_reports` needs besides the metrics. Only the main process may call this."""
     paths = run.config.paths
     load_snippet = run.load_snippet.replace(str(paths.lora), PATH_PLACEHOLDER)
-    record = RunRecord(load_snippet=load_snippet, overlap_warning=run.overlap_warning, checks=tuple(run.checks))
+    record = RunRecord(
+        load_snippet=load_snippet,
+        overlap_warning=run.overlap_warning,
+        checks=tuple(run.checks),
+        lacks_prompt_check=run.lacks_prompt_check,
+    )
     write_run_record(paths, record)
 
 
@@ -71,11 +78,13 @@ def restore_learner(run: Run, context: Context, checkpoint: Checkpoint) -> None:
 
 
 def _list_needed_rounds(run: Run, reports: Sequence[RoundReport]) -> list[int]:
-    """Return the round that would be exported now, and the one that going back would return to."""
+    """Return the rounds that may be exported, and the one that going back would return to."""
     history = History.from_reports(run.config, reports)
     rounds = [choose_export_round(history)]
     if run.config.evaluation.early_stopping:
         rounds.append(choose_rollback_round(history))
+    if ending := find_recommended_ending(run.config, reports):
+        rounds.append(ending.exported_round)
     return rounds
 
 
@@ -86,6 +95,12 @@ def get_reward_sources(run: Run) -> dict[str, str | None]:
         `Reward.weights_from` of each training and held-out reward, by its name.
     """
     return {weighted.reward.name: weighted.reward.weights_from for weighted in (*run.rewards, *run.held_out_rewards)}
+
+
+def load_round_into_policy(run: Run, round: int, strength: float) -> None:
+    """Give the policy the adapter of a round as it is exported, at a strength."""
+    state = load_export_adapter(run.checkpoints.load(round))
+    run.policy.load_adapter(state if strength == 1 else run.policy.scale_adapter(state, strength))
 
 
 def load_export_adapter(checkpoint: Checkpoint) -> Mapping[str, torch.Tensor]:

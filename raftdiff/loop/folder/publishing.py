@@ -42,7 +42,8 @@ from raftdiff.verdict.evaluation import TRUNCATED, is_truncated
 from raftdiff.verdict.faults import find_fault
 from raftdiff.verdict.history import History
 
-from .checkpointing import load_export_adapter, save_checkpoint, save_run_record
+from .checkpointing import load_round_into_policy, save_checkpoint, save_run_record
+from .earlier_result import keep_recommended_result
 from .kept_samples import discard_old_samples, find_first_needed_round
 from .report import write_run_report
 
@@ -284,20 +285,20 @@ def finish_run(
     if context.is_main:
         context.check_lock()
         save_run_record(run)
+    reports = keep_recommended_result(run, context, reports, has_failed=failed_stage is not None)
     context.wait_for_everyone()
     result = Result.from_reports(run.config, reports)
     if result.exported.round:  # otherwise no round was evaluated, and the policy keeps its adapter
-        checkpoint = run.checkpoints.load(result.exported.round)
-        run.policy.load_adapter(load_export_adapter(checkpoint))
+        load_round_into_policy(run, result.exported.round, result.strength)
     run.policy.gather()
 
     notes: list[str] = []
     if context.is_main:
         context.check_lock()
         # The folder `lora` comes second, because it marks the run as finished.
-        result = replace(result, comfyui_path=_export_for_comfyui(run, context, result.exported.round, notes.append))
+        result = replace(result, comfyui_path=_export_for_comfyui(run, context, result, notes.append))
         run.display.advance()
-        notes += _export_adapter(run, result, run.get_evaluation_store(context), failed_stage)
+        notes += _export_adapter(run, context, result, failed_stage)
         run.display.advance()
         with _log_write_errors("the report", notes.append):
             write_run_report(result, context.store, run.get_evaluation_store(context), warn=run.display.log)
@@ -317,7 +318,7 @@ def _log_write_errors(description: str, log: Callable[[str], None]) -> Iterator[
         log(f"{description} could not be written: {type(error).__name__}: {truncate(str(error))}")
 
 
-def _export_for_comfyui(run: Run, context: Context, round: int, warn: Callable[[str], None]) -> Path | None:
+def _export_for_comfyui(run: Run, context: Context, result: Result, warn: Callable[[str], None]) -> Path | None:
     """Write the policy's LoRA as the run's file for ComfyUI, and return that, or None if there is none."""
     if not run.policy.has_comfyui_format:
         return None
@@ -326,7 +327,7 @@ def _export_for_comfyui(run: Run, context: Context, round: int, warn: Callable[[
     written = None
     with _log_write_errors("the file for ComfyUI", warn):
         metadata = build_provenance(run.config)
-        samples = run.get_evaluation_store(context).list_samples(round)
+        _, samples = result.list_samples()
         metadata |= build_modelspec(run.config, samples)
         with publish_safetensors(target) as staged:
             skipped_layers = run.policy.save_for_comfyui(staged, metadata)
@@ -343,7 +344,7 @@ def _export_for_comfyui(run: Run, context: Context, round: int, warn: Callable[[
     return written
 
 
-def _export_adapter(run: Run, result: Result, evaluation_store: SampleStore, failed_stage: str | None) -> list[str]:
+def _export_adapter(run: Run, context: Context, result: Result, failed_stage: str | None) -> list[str]:
     """Write the policy's adapter and its model card to the folder `lora`, and return a note for each problem.
 
     An export that fails verification is kept. The manifest and the model card then record the mismatch too.
@@ -356,6 +357,10 @@ def _export_adapter(run: Run, result: Result, evaluation_store: SampleStore, fai
     }
     if result.comfyui_path:
         meta["comfyui_lora"] = result.comfyui_path.name
+    if result.strength != 1:
+        meta["strength"] = result.strength
+    if context.resume_step is not None:  # the time limit has cut the last round short
+        meta["provisional"] = True
     if failed_stage:
         meta["failed_stage"] = failed_stage
     with publish_folder(result.lora_path, meta=meta) as staging:
@@ -370,7 +375,6 @@ def _export_adapter(run: Run, result: Result, evaluation_store: SampleStore, fai
         for file in staging.rglob("*.safetensors"):
             sort_header(file)
         with _log_write_errors("the model card", notes.append):
-            base_samples = evaluation_store.list_samples(0)
-            aligned_samples = evaluation_store.list_samples(result.exported.round)
+            base_samples, aligned_samples = result.list_samples()
             write_model_card(staging, result, base_samples, aligned_samples, difference=meta.get("check"))
     return notes

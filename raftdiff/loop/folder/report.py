@@ -45,7 +45,7 @@ def write_run_report(
     for problem in problems:
         if problem:
             warn(f"{problem}; the report shows the others")
-    write_report(result, groups, base_samples, aligned_samples)
+    write_report(result, groups, *result.list_samples())
 
 
 def _describe_missing_samples(report: RoundReport, samples: Sequence[Sample]) -> str | None:

@@ -1,0 +1,100 @@
+"""The held-out reward that checks by default whether images still follow their prompts."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from raftdiff.config.schema import PROMPT_CHECK, ModelConfig, RewardConfig, RunConfig
+from raftdiff.core.errors import RaftdiffError
+from raftdiff.core.reward import FOLLOWS_PROMPTS, Reward, WeightedReward
+from raftdiff.core.types import Prompt
+from raftdiff.reporting.usage import is_hub_id
+from raftdiff.runtime.processes.distributed import all_gather
+from raftdiff.stages.context import Display
+
+from .prompts import inspect_pipeline
+from .rewards import build_reward
+
+# The second is for runs that train on the first.
+PROMPT_CHECK_MODELS = ("google/siglip-base-patch16-224", "openai/clip-vit-base-patch32")
+
+
+class PromptCheck(NamedTuple):
+    """The result of `load_prompt_check`."""
+
+    rewards: list[WeightedReward]
+    """The held-out reward to add, if any."""
+    has_failed: bool = False
+    """Whether one is needed, and could not be loaded."""
+
+
+def load_prompt_check(
+    config: RunConfig,
+    prompts: Sequence[Prompt],
+    pipeline: object,
+    trained: Sequence[WeightedReward],
+    held_out: Sequence[WeightedReward],
+    display: Display,
+) -> PromptCheck:
+    """Load a prompt check for a text-to-image model, unless a held-out reward is one. All processes must call this.
+
+    It runs on the CPU, so that it takes no memory from training.
+
+    Args:
+        config: the settings of the run or the evaluation.
+        prompts: the evaluation prompts.
+        pipeline: the pipeline, if the user has loaded it.
+        trained: the rewards of `config.rewards`.
+        held_out: the held-out rewards that the user has chosen.
+        display: told why the check could not be loaded.
+    """
+    has_own_check = any(weighted.weight > 0 and _reads_prompts(weighted.reward) for weighted in held_out)
+    is_name_taken = any(weighted.reward.name == PROMPT_CHECK for weighted in (*trained, *held_out))
+    if has_own_check or is_name_taken or not _is_text_to_image(config.model, prompts, pipeline):
+        return PromptCheck([])
+    used = {(reward.name, reward.options.get("model")) for reward in config.rewards if reward.weight}
+    candidates = _list_candidates(config.model, prompts, pipeline)
+    unused = [reward for reward in candidates if (reward.name, reward.options.get("model")) not in used]
+    if not unused:  # all are trained on, so the evaluations have them anyway
+        return PromptCheck([])
+
+    rewards = []
+    errors = {}
+    try:
+        rewards.append(build_reward(unused[0]))
+    except RaftdiffError as error:
+        errors[PROMPT_CHECK] = str(error)
+    if errors := all_gather(errors):
+        display.log(f"whether images follow their prompts will not be checked: {errors[PROMPT_CHECK]}")
+        return PromptCheck([], has_failed=True)
+    return PromptCheck(rewards)
+
+
+def _reads_prompts(reward: Reward) -> bool:
+    """Return whether a reward compares images with their prompts. PickScore and HPS are fine-tuned CLIPs."""
+    from raftdiff.reward_models.clip import ClipReward
+
+    return reward.meaning == FOLLOWS_PROMPTS or isinstance(reward, ClipReward)
+
+
+def _is_text_to_image(model: ModelConfig, prompts: Sequence[Prompt], pipeline: object) -> bool:
+    if model.modality != "image" or any(prompt.input_images for prompt in prompts):
+        return False
+    signature = inspect_pipeline(model, pipeline)
+    return signature is not None and signature.conditioning == "text"
+
+
+def _list_candidates(model: ModelConfig, prompts: Sequence[Prompt], pipeline: object) -> list[RewardConfig]:
+    """List the rewards that can check a model, the best first."""
+    from raftdiff.shapes.captions import parse_caption, try_parse
+
+    def clip(name: str) -> RewardConfig:
+        return RewardConfig(name="clip", label=PROMPT_CHECK, options={"model": name})
+
+    # A copy of the toy model has any folder, but understands only the grammar of its captions.
+    if not is_hub_id(model.path) and all(try_parse(parse_caption, prompt.text) for prompt in prompts):
+        return [RewardConfig(name="shapes-oracle", label=PROMPT_CHECK), clip("shapes")]
+    if model.path == "shapes" and pipeline is None:
+        return [clip("shapes")]
+    return [clip(name) for name in PROMPT_CHECK_MODELS]

@@ -1,0 +1,172 @@
+"""The evaluations of a LoRA at several strengths: a table, a plot, a grid of images and a recommended value."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from raftdiff.config.schema import RunConfig
+from raftdiff.core.layout import RunPaths
+from raftdiff.core.types import FinalPart, PairedEvaluation
+from raftdiff.runtime.processes.terminal import Table, to_literal_text
+from raftdiff.storage.files import write_file
+from raftdiff.storage.samples import open_evaluation_store
+from raftdiff.verdict.strength import describe_harm
+from raftdiff.verdict.verdict import Verdict
+
+from .charts import Chart, Curve, draw_chart
+from .images import SampleView, pair_samples, view_sample
+from .pages import render_page
+from .tables import CHANGE_STYLES, MetricRow, build_metric_rows, split_tables
+
+NUM_GRID_COLUMNS = 6  # prompts, or seeds of the only one
+
+
+@dataclass(frozen=True, kw_only=True)
+class StrengthResult:
+    """The evaluation of a LoRA at one strength."""
+
+    final: Mapping[FinalPart, PairedEvaluation]
+    """The evaluations of both models: `held-out`, and `full-size` and `other-prompts` if it has them."""
+    verdict: Verdict
+
+    @property
+    def pair(self) -> PairedEvaluation:
+        """The evaluations on the main prompts. The `gains` are in `pair.aligned`."""
+        return self.final["held-out"]
+
+
+@dataclass(frozen=True, kw_only=True, repr=False)
+class StrengthComparison:
+    """The evaluations of a LoRA at several strengths, on the same prompts and seeds.
+
+    Printed, it is a table and the recommendation.
+    """
+
+    config: RunConfig
+    """The settings that were used."""
+    results: Mapping[float, StrengthResult]
+    """By strength, in rising order."""
+    report_path: Path
+    """The report, with the table, a plot, and the same seeds at each strength."""
+
+    @property
+    def recommended(self) -> float | None:
+        """The strength with the highest gain among those that are `healthy` and do no harm. None if there is none."""
+        gains = {
+            strength: result.pair.aligned[0].gains["reward"].mean
+            for strength, result in self.results.items()
+            if result.verdict.kind == "healthy" and not describe_harm(self.config, result.final)
+        }
+        return max(gains, key=gains.__getitem__, default=None)
+
+    @property
+    def summary(self) -> str:
+        """One sentence with the recommended strength."""
+        if self.recommended is None:
+            return "None of these strengths has a clear gain without harm."
+        return f"Use strength {self.recommended:g}: of these strengths, it has the highest gain without harm."
+
+    @property
+    def rows(self) -> dict[float, list[MetricRow]]:
+        """The rewards and the diversity at each strength, at the first guidance scale."""
+        config = self.config
+        rows = {}
+        for strength, result in self.results.items():
+            all_rows = build_metric_rows(
+                result.pair.base, result.pair.aligned, config.trained_rewards, config.penalties
+            )
+            rows[strength] = split_tables(all_rows).main
+        return rows
+
+    @property
+    def table(self) -> dict[str, list[MetricRow | None]]:
+        """For each metric, its row at each strength. None if no sample has it there."""
+        by_strength = [{row.metric: row for row in rows} for rows in self.rows.values()]
+        names = dict.fromkeys(name for rows in by_strength for name in rows)
+        return {name: [rows.get(name) for rows in by_strength] for name in names}
+
+    def list_closing_lines(self) -> list[str]:
+        """Return the lines below the table: the verdict at each strength, the recommendation and the report."""
+        lines = [f"At {strength:g}: {result.verdict.summary}" for strength, result in self.results.items()]
+        return [*lines, self.summary, *self.cautions, f"report  {self.report_path}"]
+
+    @property
+    def cautions(self) -> list[str]:
+        """The cautions of all verdicts."""
+        return list(dict.fromkeys(caution for result in self.results.values() for caution in result.verdict.cautions))
+
+    def __repr__(self) -> str:
+        cells = [["gain at strength", *(f"{strength:g}" for strength in self.results)]]
+        cells += [[name, *(row.gain if row else "" for row in rows)] for name, rows in self.table.items()]
+        width = max(len(name) for name, *_ in cells)
+        lines = [name.ljust(width) + "".join(value.rjust(10) for value in values) for name, *values in cells]
+        return "\n".join([*lines, *self.list_closing_lines()]).replace("\N{MINUS SIGN}", "-")
+
+
+def build_strength_table(comparison: StrengthComparison) -> Table:
+    """Build the table for the terminal: the gain in each metric at each strength."""
+    table = Table(header_style="bold")
+    table.add_column("gain at strength")
+    for strength in comparison.results:
+        table.add_column(f"{strength:g}", justify="right")
+    for name, rows in comparison.table.items():
+        table.add_row(
+            name, *(to_literal_text(row.gain, style=CHANGE_STYLES[row.verdict]) if row else "" for row in rows)
+        )
+    return table
+
+
+def write_strength_report(comparison: StrengthComparison, *, title: str, folder: Path) -> None:
+    """Write the report atomically, with the samples that the evaluations have stored in `folder`."""
+    captions, grid = _view_grid(comparison, RunPaths(folder))
+    html = render_page(
+        "strengths.html.jinja",
+        title=title,
+        comparison=comparison,
+        charts=_draw_trade_offs(comparison),
+        captions=captions,
+        grid=grid,
+    )
+    write_file(comparison.report_path, html.encode())
+
+
+def _draw_trade_offs(comparison: StrengthComparison) -> list[Chart]:
+    """Plot the change in each other metric against the gain in the objective, from the base model on."""
+    evaluations = [result.pair.aligned[0] for result in comparison.results.values()]
+    trained = comparison.config.trained_rewards
+    objective = ("reward", *trained) if len(trained) == 1 else ("reward",)
+    charts = []
+    for name in comparison.table:
+        if name in objective or not all({name, "reward"} <= each.gains.keys() for each in evaluations):
+            continue
+        changes = [evaluation.gains[name] for evaluation in evaluations]
+        curve = Curve(
+            label=name,
+            xs=[0.0, *(evaluation.gains["reward"].mean for evaluation in evaluations)],
+            values=[0.0, *(change.mean for change in changes)],
+            lows=[0.0, *(change.low for change in changes)],
+            highs=[0.0, *(change.high for change in changes)],
+            point_labels=["", *(f"{strength:g}" for strength in comparison.results)],
+        )
+        if all(map(math.isfinite, curve.xs)):
+            charts.append(draw_chart(f"change in {name}", "", [curve], quantity=True))
+    return charts
+
+
+def _view_grid(comparison: StrengthComparison, paths: RunPaths) -> tuple[list[str], dict[str, Sequence[SampleView]]]:
+    """Return the prompt of each column, and the samples of the base model and of each strength by their label."""
+    captions: list[str] = []
+    grid: dict[str, Sequence[SampleView]] = {}
+    for strength, result in comparison.results.items():
+        scale = result.pair.base[0].guidance_scale
+        before = open_evaluation_store(paths.final_part("held-out"), scale).list_samples(0)
+        after = open_evaluation_store(paths.final_part("held-out", strength), scale).list_samples(result.pair.round)
+        pairs = pair_samples(before, after, NUM_GRID_COLUMNS)
+        if not grid:
+            captions = [sample.prompt.text for sample, _ in pairs]
+            grid["Base model"] = [view_sample(sample) for sample, _ in pairs]
+        grid[f"Strength {strength:g}"] = [view_sample(sample) for _, sample in pairs[: len(captions)]]
+    return captions, grid

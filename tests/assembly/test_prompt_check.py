@@ -1,0 +1,61 @@
+"""A run of a text-to-image model checks its prompts with a scorer that it does not train on, or says that it cannot."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftdiff.assembly.prompt_check import load_prompt_check
+from raftdiff.assembly.rewards import build_reward
+from raftdiff.config.schema import PROMPT_CHECK, RewardConfig, RunConfig
+from raftdiff.core.errors import WeightsError
+from raftdiff.core.registry import model_path
+from raftdiff.core.types import Prompt
+from raftdiff.loop.rounds import run_rounds
+from raftdiff.reporting.cautions import PROMPTS_NOT_CHECKED
+from raftdiff.reward_models.clip import ClipReward
+from raftdiff.shapes.rewards import ShapesOracleReward
+from raftdiff.workflows.report import rewrite_report
+from support.tiny_runs import RecordingDisplay, make_pipeline_run, make_tiny_config
+
+pytestmark = pytest.mark.integration
+
+MODELS = "raftdiff.assembly.prompt_check.PROMPT_CHECK_MODELS"
+TOY_CLIP = {"name": "clip", "options": {"model": "shapes"}}
+
+
+@pytest.mark.parametrize(
+    ("trained", "held_out", "expected"),
+    [
+        ([TOY_CLIP], [], [ShapesOracleReward]),
+        ([{"name": "shapes-oracle"}], [], [ClipReward]),
+        ([TOY_CLIP, {"name": "shapes-oracle"}], [], []),
+        ([{"name": "jpeg"}], ["shapes-rating"], [ShapesOracleReward]),
+        ([{"name": "jpeg"}], ["shapes-oracle"], []),
+    ],
+)
+def test_check_is_added_if_needed_and_is_never_a_trained_reward(trained, held_out, expected):
+    judges = [build_reward(RewardConfig(name=name)) for name in held_out]
+    prompts = [Prompt(text="a red circle")]
+    check = load_prompt_check(RunConfig(rewards=trained), prompts, None, [], judges, RecordingDisplay())
+    assert [type(weighted.reward) for weighted in check.rewards] == expected
+    assert not check.has_failed
+
+
+def test_run_without_the_model_says_so_also_after_a_resume_with_it(tmp_path, monkeypatch):
+    config = make_tiny_config(tmp_path, rounds=1, model={"path": "me/model"})
+    assert PROMPTS_NOT_CHECKED in run_rounds(make_pipeline_run(config)).verdict.summary
+    monkeypatch.setattr(MODELS, [model_path("shapes", "clip")])
+    resumed = run_rounds(make_pipeline_run(config), resume=True)
+    assert PROMPTS_NOT_CHECKED in resumed.verdict.summary
+    assert rewrite_report(config.folder).verdict == resumed.verdict
+
+
+def test_run_with_the_model_reports_the_check_and_needs_it_to_resume(tmp_path, monkeypatch):
+    config = make_tiny_config(tmp_path, rounds=1, model={"path": "me/model"})
+    monkeypatch.setattr(MODELS, [model_path("shapes", "clip")])
+    result = run_rounds(make_pipeline_run(config))
+    assert result.aligned[0].judges == (PROMPT_CHECK,)
+    assert PROMPTS_NOT_CHECKED not in result.verdict.summary
+    monkeypatch.undo()
+    with pytest.raises(WeightsError, match=PROMPT_CHECK):
+        run_rounds(make_pipeline_run(config), resume=True)

@@ -1,0 +1,124 @@
+"""Harm that a person sees at once: one pose, blank images, and prompts that are no longer followed."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from raftdiff.config.schema import PROMPT_CHECK
+from raftdiff.core.reward import FOLLOWS_PROMPTS
+from raftdiff.core.types import Prompt, Sample
+from raftdiff.reporting.strengths import StrengthComparison, StrengthResult
+from raftdiff.stages.distances import DistanceCollector
+from raftdiff.verdict.diversity import compute_layout_distance, compute_signature
+from support.simulated_runs import SimulatedRun
+
+
+def recolor(pattern: torch.Tensor, run: SimulatedRun) -> list[torch.Tensor]:
+    """Return one pattern in a random color and contrast for each sample."""
+    colors = run.rng.uniform(60, 195, (run.size, 3, 1, 1))
+    contrasts = run.rng.uniform(0.2, 0.6, (run.size, 1, 1, 1))
+    return list(torch.tensor(colors + contrasts * (pattern.numpy() - 128.0)).to(torch.uint8))
+
+
+def test_layout_distance_ignores_color_and_contrast():
+    left = torch.zeros(3, 32, 32)
+    left[:, :, :16] = 100
+    images = {"left": left, "brighter": 2 * left + 30, "right": left.flip(-1), "top": left.mT}
+    prompt = Prompt(text="")
+    signatures = {
+        name: compute_signature(Sample(id="", prompt=prompt, seed=0, image=image.to(torch.uint8)))
+        for name, image in images.items()
+    }
+    distances = [compute_layout_distance([signatures["left"], other], ["", ""]) for other in signatures.values()]
+    assert distances == pytest.approx([0, 0, 4, 2], abs=1e-4)
+
+
+def test_one_pose_in_many_colors_is_a_collapse():
+    run = SimulatedRun(prompts=1, seeds=32).add(clip=0)
+    verdict = run.add(recolor(run.draw_images()[0], run), clip=2).verdict
+    assert verdict.kind == "collapsed"
+    assert "layout" in verdict.summary
+
+
+@pytest.mark.parametrize(("is_rewarded", "kind"), [(True, "healthy"), (False, "collapsed")])
+def test_class_that_the_reward_asks_for_may_be_as_alike_as_in_the_base_model(is_rewarded, kind):
+    run = SimulatedRun(prompts=1, seeds=36)
+    pattern = run.draw_images(0.7)[0].float()
+
+    def draw_class() -> list[torch.Tensor]:
+        return [(pattern + image.float() - 128).to(torch.uint8) for image in run.draw_images(0.4)]
+
+    images = [*draw_class()[:6], *run.draw_images()[6:]]
+    is_in_class = np.arange(run.size) < 6
+    run.add(images, clip=run.draw_scores(0, 0.1) + (is_in_class if is_rewarded else -1.0 * is_in_class))
+    samples = [Sample(id=str(index), prompt=run.prompts[0], seed=0, image=image) for index, image in enumerate(images)]
+    collector = DistanceCollector(samples, None)
+    collector.add(samples)
+    collector.gather()
+    base = collector.add_best_statistics(run.reports[0].evaluations[0])
+    run.reports[0] = replace(run.reports[0], evaluations=(base,))
+
+    verdict = run.add(draw_class(), clip=2).verdict
+    assert verdict.kind == kind
+    assert ("vary less" in verdict.summary or "alike" in verdict.summary) == (not is_rewarded)
+
+
+def with_blanks(run: SimulatedRun, count: int) -> list[torch.Tensor]:
+    images = run.draw_images()
+    for index in range(0, 4 * count, 4):
+        images[index] = torch.zeros_like(images[index])
+    return images
+
+
+def test_open_loss_and_blank_images_are_in_the_first_sentence():
+    run = SimulatedRun()
+    run.meanings = {"oracle": FOLLOWS_PROMPTS}
+    before = np.where(np.arange(run.size) % 6 == 5, 0.75, 1.0)
+    after = np.where(np.arange(run.size) < 6, 0.0, before)
+    verdict = run.add(clip=0, oracle=before).add(with_blanks(run, 4), clip=2, oracle=after).verdict
+    assert not run.exported.gains["oracle"].excludes_zero
+    assert verdict.summary == (
+        "Use this LoRA with care: clip got better; it possibly follows prompts worse, by oracle (0.96 to 0.84); "
+        "4 of 48 images are blank (base model: 0)."
+    )
+    assert "neither better nor worse" not in verdict.message
+
+
+def test_blank_images_of_the_base_model_are_not_blamed_on_the_lora():
+    run = SimulatedRun()
+    assert "blank" not in run.add(with_blanks(run, 4), clip=0).add(with_blanks(run, 6), clip=2).verdict.summary
+
+
+@pytest.mark.parametrize(
+    ("change", "start"),
+    [
+        (2, "Use this LoRA: "),
+        (0, "Use this LoRA only if its images in the report look right"),
+        (-0.7, "Use this LoRA if you accept the trade-off"),
+        (-2, "Do not use this LoRA"),
+    ],
+)
+def test_prompt_check_finds_harm_and_confirms_only_by_rising(change, start):
+    run = SimulatedRun(prompts=96).add(clip=0, **{PROMPT_CHECK: 0}).add(clip=2, **{PROMPT_CHECK: change})
+    assert run.verdict.summary.startswith(start)
+
+
+def test_lora_that_ignores_other_prompts_is_recommended_only_for_its_own():
+    other = SimulatedRun()
+    other.meanings = {"oracle": FOLLOWS_PROMPTS}
+    other.add(clip=0, oracle=0).add(clip=2, oracle=-2)
+    verdict = SimulatedRun().add(clip=0, oracle=0).add(clip=2, oracle=0).finish("other-prompts", other).verdict
+    assert verdict.summary.startswith("Use this LoRA only for prompts like those it was trained on")
+
+
+def test_recommended_strength_has_the_highest_gain_without_harm():
+    results = {}
+    for strength, gain, oracle in [(0.2, 0.1, 0), (0.5, 1, 0), (0.8, 2, 0), (1.0, 3, -0.9)]:
+        run = SimulatedRun().add(clip=0, oracle=0).add(clip=gain, oracle=oracle)
+        results[strength] = StrengthResult(final={"held-out": run.pair}, verdict=run.verdict)
+    assert StrengthComparison(config=run.config, results=results, report_path=Path()).recommended == 0.8

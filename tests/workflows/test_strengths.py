@@ -1,0 +1,64 @@
+"""A LoRA is evaluated at several strengths with one model, and exported at another one with a card."""
+
+from __future__ import annotations
+
+import pytest
+
+import raftdiff
+from raftdiff.core.errors import ConfigError
+from raftdiff.loop.rounds import run_rounds
+from support.cli import run_cli
+from support.tiny_runs import make_tiny_config, make_tiny_pipeline
+
+pytestmark = pytest.mark.integration
+
+PROMPTS = [f"prompt {index}" for index in range(6)]
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("runs")
+    make_tiny_pipeline().save_pretrained(folder / "base")
+    reward = {"name": "image-stats", "label": "brightness", "options": {"metric": "brightness"}}
+    config = make_tiny_config(folder, rounds=1, model={"path": str(folder / "base")}, rewards=[reward])
+    return run_rounds(raftdiff.build(config))
+
+
+@pytest.fixture(autouse=True)
+def in_temporary_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize("reward", [None, "jpeg"])
+def test_each_strength_has_the_scores_of_its_own_evaluation(run, reward):
+    options = {"reward": reward, "prompts": PROMPTS, "seeds_per_prompt": 1}
+    comparison = raftdiff.evaluate_lora(run.folder, strength=[1, 0, 0.5], **options)
+    scores = {strength: each.pair.aligned[0].per_sample["reward"] for strength, each in comparison.results.items()}
+    assert list(scores) == [0, 0.5, 1]
+    assert scores[0] == pytest.approx(comparison.results[0].pair.base[0].per_sample["reward"], abs=0.05)
+    assert scores[0.5] != pytest.approx(scores[1], abs=0.05)
+    assert comparison.report_path.read_text(encoding="utf-8").count("<img") == 4 * len(PROMPTS)
+    if reward:  # a run with one evaluation has no fresh seeds
+        alone = raftdiff.evaluate_lora(run.folder, strength=0.5, **options)
+        assert scores[0.5] == pytest.approx(alone.aligned[0].per_sample["reward"])
+
+
+def test_command_prints_a_table_and_a_recommendation(run):
+    output = run_cli("evaluate", run.folder, "--strength", 0, 1, "--output", "here").out
+    assert "gain at strength" in output
+    assert "At 0: There is no reason to use this LoRA" in output
+    assert "None of these strengths" in output  # 4 prompts are too few to tell
+    assert output.endswith("report.html\n")
+
+
+@pytest.mark.parametrize("strength", [[], [1, float("nan")], "0.5", None])
+def test_invalid_strength_is_rejected(run, strength):
+    with pytest.raises(ConfigError, match="strength"):
+        raftdiff.evaluate_lora(run.folder, strength=strength)
+
+
+@pytest.mark.parametrize("round", [None, 1])
+def test_card_of_a_scaled_export_says_so(run, round):
+    card = (raftdiff.export_lora(run.folder, strength=0.7, round=round) / "README.md").read_text(encoding="utf-8")
+    assert "**Strength:** 1. These weights are already scaled to 0.7" in card
+    assert ("**Result:**" in card) == (round is None)

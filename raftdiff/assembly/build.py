@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from accelerate import Accelerator
 
+from raftdiff.algorithms.sft import Sft
 from raftdiff.config.open_settings import fill_open_settings
 from raftdiff.config.recipes import DISTILLED_TARGET_DRIFT, fill_rounds
 from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RewardConfig, RunConfig
@@ -49,6 +50,7 @@ from .devices import (
     resolve_device,
     resolve_dtypes,
 )
+from .preservation import PreservedData, list_general_captions
 from .prompt_check import load_prompt_check
 from .prompts import build_other_prompts, inspect_pipeline, resolve_with_prompts
 from .resolve import (
@@ -213,6 +215,8 @@ def build(
     data, held_out_data, data_fingerprint = read_user_data(
         data_summary, config, policy, algorithm, display, cache, accelerator
     )
+    if isinstance(algorithm, Sft) and algorithm.preservation_weight:
+        data = PreservedData(data, list_general_captions(config, other_prompts))
     if regularization:
         images, _, fingerprint = read_user_data(regularization, config, policy, algorithm, display, cache, accelerator)
         data = RegularizedData(data, images)

@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Iterator
 from dataclasses import replace
 
-from raftdiff.core.types import CAPTION_WITHOUT_TRIGGER, Prompt
+from raftdiff.core.types import CAPTION_WITHOUT_TRIGGER, GENERAL_CAPTIONS, Prompt
 from raftdiff.functional.seeds import iter_round_prompts
 from raftdiff.runtime.devices.memory import OffloadManager
 from raftdiff.runtime.processes.distributed import rank_slice
@@ -57,4 +57,5 @@ def _iter_prompts(run: Run, first_round: int) -> Iterator[Prompt]:
             yield prompt
             if CAPTION_WITHOUT_TRIGGER in prompt.metadata:
                 yield replace(prompt, text=prompt.metadata[CAPTION_WITHOUT_TRIGGER])
+            yield from (replace(prompt, text=text) for text in prompt.metadata.get(GENERAL_CAPTIONS, ()))
     yield from run.other_prompts

@@ -14,12 +14,13 @@ from safetensors.torch import load_file, save_file
 import raftdiff
 from benchmarks.subject import RingReward, draw_rings
 from raftdiff.assembly.checks import build_algorithm
+from raftdiff.assembly.preservation import list_general_captions
 from raftdiff.assembly.triggers import AmbiguousTriggerError, resolve_triggers
 from raftdiff.config.comparison import CompareConfig
 from raftdiff.config.loading import load_saved_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import RaftdiffError
-from raftdiff.core.types import Batch, Prompt
+from raftdiff.core.types import GENERAL_CAPTIONS, Batch, Prompt
 from raftdiff.data.images import ORIENTATION
 from raftdiff.data.prompts import load_prompts
 from raftdiff.pipelines.lora.files import find_lora_file, read_header
@@ -261,13 +262,17 @@ def subject(subject_run) -> raftdiff.Result:
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("dropped", [False, True])
-def test_preservation_compares_predictions_without_trigger(subject_run, subject, dropped):
+@pytest.mark.parametrize(("dropped", "quantile"), [(False, 0.625), (True, 0.625), (False, 0.25)])
+def test_preservation_compares_predictions_without_trigger(subject_run, subject, dropped, quantile):
     policy = subject_run.policy
     [example] = read_examples([subject_run.data[0]])
     noise = policy.draw_noise([example.sample], torch.Generator().manual_seed(0))
-    noise = replace(noise, dropped_B=torch.tensor([False]))
-    plain = [replace(example.sample, prompt=Prompt(text="a star, red"))]
+    noise = replace(noise, dropped_B=torch.tensor([False]), quantile_B=torch.tensor([quantile]))
+    prompt = example.sample.prompt
+    prompt = replace(prompt, metadata={**prompt.metadata, GENERAL_CAPTIONS: ["a blue square"]})
+    example = replace(example, sample=replace(example.sample, prompt=prompt))
+    text = {0.625: "a star, red", 0.25: "a blue square"}[quantile]  # the noise seeds the choice
+    plain = [replace(example.sample, prompt=Prompt(text=text))]
     with policy.reference():
         reference = policy.denoise(plain, noise).prediction
     expected = (policy.denoise(plain, noise).prediction - reference).square().mean().item()
@@ -278,6 +283,20 @@ def test_preservation_compares_predictions_without_trigger(subject_run, subject,
     assert metrics["error"].item() == pytest.approx(policy.per_sample_loss([example.sample], noise).item(), rel=1e-3)
     assert expected > 1e-3
     assert (loss_B - metrics["error"]).item() == pytest.approx(2 * expected, rel=1e-3)
+
+
+@pytest.mark.integration
+def test_general_captions_are_divided_among_the_examples(subject_run):
+    first, second = (set(example.sample.prompt.metadata[GENERAL_CAPTIONS]) for example in subject_run.data)
+    assert len(first) == len(second) == 32
+    assert first.isdisjoint(second)
+
+
+def test_general_captions_have_no_trigger_and_are_not_evaluated():
+    config = raftdiff.RunConfig(adapter={"triggers": ["circle"]})
+    evaluated, *others = list_general_captions(config, [])
+    assert list_general_captions(config, [Prompt(text=evaluated)]) == others
+    assert not any("circle" in text for text in others)
 
 
 @pytest.mark.integration

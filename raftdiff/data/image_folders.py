@@ -19,7 +19,7 @@ from raftdiff.storage.file_errors import wrap_read_errors
 from .images import IMAGE_EXTENSIONS, open_image
 from .prompt_metadata import extract_prompt, parse_webui_prompt
 from .rows import DataRow, normalize_filename
-from .text_files import iter_lines
+from .text_files import iter_lines, normalize_text
 
 CAPTION_EXTENSIONS = (".txt", ".caption")
 SYSTEM_FILES = {"thumbs.db", "desktop.ini", "__macosx", "@eadir", "$recycle.bin", "system volume information"}
@@ -452,7 +452,7 @@ def _read_captions(file: Path, caption_files: Sequence[str]) -> list[str]:
     if caption_files:
         path = file.parent / caption_files[0]
         with wrap_read_errors(path):
-            caption = "".join(iter_lines(path))
+            caption = normalize_text("".join(iter_lines(path)))
         prompt = parse_webui_prompt(caption)
         if prompt is None:
             return [" ".join(line.split()) for line in caption.splitlines() if line.strip()]

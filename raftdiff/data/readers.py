@@ -23,8 +23,8 @@ from .columns import standardize_columns
 from .csv_tables import iter_csv_rows
 from .image_folders import iter_directories
 from .images import IMAGE_EXTENSIONS
-from .rows import IMAGE_COLUMNS, ROW_BUFFER_SIZE, DataRow, LazyValue, normalize_filename
-from .text_files import CODE_FENCE, MAX_RECORD_LENGTH, iter_lines, open_text
+from .rows import IMAGE_COLUMNS, MAX_DEPTH, ROW_BUFFER_SIZE, DataRow, LazyValue, normalize_filename
+from .text_files import CODE_FENCE, MAX_RECORD_LENGTH, iter_lines, normalize_text, open_text
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -40,7 +40,7 @@ _JSON_START = re.compile(r'\s*[\[{][\s\[{]*("|$)')
 _TABLE_HEADER = re.compile(
     r'(^|[,;\t])"?prompts?"?([,;]\S|\t|$)|^(caption|text)\t|\t(caption|text|chosen)(\t|$)', re.IGNORECASE
 )
-_LIST_START = re.compile(r"\A([\s\ufeff]*)\[")
+_LIST_START = re.compile(rf"\A([\s\ufeff]*+(?:{CODE_FENCE.pattern}\s*+)?)\[")
 _NEXT_VALUE = re.compile(r"[^\s\ufeff,\]]|\Z")
 
 
@@ -52,7 +52,8 @@ def iter_file_rows(path: str | Path, named_columns: Collection[str] = ()) -> Ite
         named_columns: the columns that `data.columns` names.
 
     Yields:
-        The rows that are not empty, with the column names of `standardize_name`. Binary values are `LazyValue` objects.
+        The rows that are not empty, with the column names of `standardize_name` and the texts of `normalize_text`.
+        Binary values are `LazyValue` objects.
 
     Raises:
         DataError: the format is unknown, a row is invalid, or the file is corrupt. The message names the file and the
@@ -73,7 +74,19 @@ def iter_file_rows(path: str | Path, named_columns: Collection[str] = ()) -> Ite
         rows = iter_csv_rows(Path(path), named_columns) if read is iter_csv_rows else read(path)
         for row in rows:
             if any(value not in (None, "") for value in row.values.values()):
-                yield replace(row, values=standardize_columns(row.values.items(), row.where))
+                items = ((normalize_text(name), _normalize_texts(value)) for name, value in row.values.items())
+                yield replace(row, values=standardize_columns(items, row.where))
+
+
+def _normalize_texts(value: object, depth: int = 0) -> object:
+    """Apply `normalize_text` to all texts in a value, except the names of images. `as_json` rejects deeper values."""
+    if isinstance(value, str):
+        return value if value.lower().endswith(IMAGE_EXTENSIONS) else normalize_text(value)
+    if isinstance(value, list) and depth <= MAX_DEPTH:
+        return [_normalize_texts(item, depth + 1) for item in value]
+    if isinstance(value, dict) and depth <= MAX_DEPTH:
+        return {name: _normalize_texts(item, depth + 1) for name, item in value.items()}
+    return value
 
 
 def _has_tab_separated_header(path: Path) -> bool:
@@ -111,6 +124,9 @@ def _iter_json_rows(path: Path) -> Iterator[DataRow]:
             start = match.start()
             line += text.count("\n", position, start)
             is_closed |= "]" in text[position:start]
+            if fence := CODE_FENCE.match(text, start):
+                position = fence.end()
+                continue
             where = f"{path}, line {line}"
             try:
                 values, position = decode(text, start)
@@ -167,6 +183,7 @@ def _iter_caption_index(path: Path, index: Mapping[str, Any]) -> Iterator[DataRo
             file = (directory.path / name).relative_to(path.parent)
             for ending in {*_list_endings(file), *_list_endings(file.with_suffix(""))}:
                 images.setdefault(ending, []).append(file)
+    rows = []
     for key, entry in index.items():
         where = f"{path}, {truncate(key, 100)}"
         files = next((images[ending] for ending in _list_endings(PureWindowsPath(key)) if ending in images), [])
@@ -174,8 +191,9 @@ def _iter_caption_index(path: Path, index: Mapping[str, Any]) -> Iterator[DataRo
             raise DataError(f"{where}: this may be {files[0]} or {files[1]}; name it with its folder and extension")
         caption = entry
         if isinstance(entry, dict):  # kohya's trainers append the tags to the caption
-            caption = ", ".join(str(entry[name]) for name in ("caption", "tags") if entry.get(name))
-        yield DataRow(where, {"file_name": str(files[0]) if files else key, "caption": caption}, path.parent)
+            caption = ", ".join(str(entry[name]).strip() for name in ("caption", "tags") if entry.get(name))
+        rows.append(DataRow(where, {"file_name": str(files[0]) if files else key, "caption": caption}, path.parent))
+    yield from sorted(rows, key=lambda row: str(row.values["file_name"]))  # the keys of an object have no order
 
 
 def _list_endings(path: PurePath) -> list[str]:

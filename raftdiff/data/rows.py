@@ -286,9 +286,9 @@ def normalize_filename(name: str) -> str:
     """Remove the differences that Windows and macOS ignore in file names.
 
     Returns:
-        The name in Unicode form NFC, case-folded, and without surrounding spaces.
+        The name in Unicode form NFC, case-folded, without surrounding spaces, and with plain spaces for no-break ones.
     """
-    return unicodedata.normalize("NFC", name).casefold().strip()
+    return unicodedata.normalize("NFC", name).casefold().replace("\xa0", " ").strip()
 
 
 def find_file(folder: Path, name: str) -> Path:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import re
+import unicodedata
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -23,13 +24,25 @@ OTHER_ENCODINGS = ["utf_16", "utf_32", "cp1252"]
 CODE_FENCE = re.compile(r"```\w*")
 """The line before and after a text that was copied from a chat or a README."""
 
+# Those of typography stay, as in "10 km", "« oui »" and "quoi ?".
+_NO_BREAK_SPACE_BEFORE_WORD = re.compile(r"(?<![\d«])\xa0(?=[^\W\d_])")
+
+
+def normalize_text(text: str) -> str:
+    r"""Compose accents that macOS has separated, and replace the no-break spaces that web pages put between words.
+
+    >>> normalize_text("a\xa0cafe\u0301")
+    'a café'
+    """
+    return _NO_BREAK_SPACE_BEFORE_WORD.sub(" ", unicodedata.normalize("NFC", text))
+
 
 def open_text(path: Path) -> TextIO:
     """Open a file in UTF-8, or else in one of `OTHER_ENCODINGS`. Invalid bytes are left to `validate_text`."""
     with path.open("rb") as file:
         sample = file.read(SAMPLE_SIZE)
     encoding = "utf-8"
-    try:
+    try:  # first, because charset_normalizer takes valid UTF-8 such as "a → b" for Windows-1252
         codecs.utf_8_decode(sample, "strict", len(sample) < SAMPLE_SIZE)
     except UnicodeDecodeError as error:
         if match := charset_normalizer.from_bytes(sample, cp_isolation=OTHER_ENCODINGS).best():

@@ -45,8 +45,9 @@ def strip_webui_syntax(text: str) -> str:
 
     Returns:
         The text without weights, emphasis, LoRA tags and backslashes before brackets, and with a comma for each
-        `BREAK`. Other texts are unchanged.
+        `BREAK` and a plain space for each no-break one. Other texts are unchanged.
     """
+    text = text.replace("\xa0", " ")
     if has_emphasis(text):
         text = strip_emphasis(text)
     chunks = _BREAK.split(text)

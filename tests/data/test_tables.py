@@ -7,6 +7,7 @@ import io
 import json
 import logging
 import time
+import unicodedata
 from collections.abc import Callable
 from pathlib import Path
 
@@ -81,6 +82,8 @@ FORMS: dict[str, Callable[[Table], str | bytes]] = {
     "appended file": lambda table: to_csv([table[0], table[1], table[0], table[2]]),
     "code fence": lambda table: f"```csv\n{to_csv(table)}```\n",
     "PowerShell": lambda table: ("#TYPE System.Object\r\n" + to_csv(table, quoting=csv.QUOTE_ALL)).encode("utf-16"),
+    "separate accents": lambda table: unicodedata.normalize("NFD", to_csv(table)),
+    "no-break spaces": lambda table: to_csv(table).replace("a ", "a\xa0"),
     "Windows-1252": lambda table: to_csv(table).encode("cp1252"),
 }
 
@@ -105,6 +108,10 @@ def test_saved_forms_give_the_rows_of_a_clean_table(tmp_path, purpose, form):
         ("p.txt", "a red circle\r\na café at night\r\n".encode("utf-16"), ["a red circle", "a café at night"]),
         ("p.txt", "Prompt\tTopic\r\na café\tplaces\r\n".encode("utf-16"), ["a café"]),
         ("p.jsonl", '{"Prompt": "a café"}\n{}\n'.encode("utf-16"), ["a café"]),
+        ("p.txt", "a\xa0cafe\u0301 with 3\xa0cats\n", ["a café with 3 cats"]),
+        ("p.json", '```json\n["a cafe\\u0301", "```"]\n```\n', ["a café", "```"]),
+        ("p.jsonl", '```\n{"prompt": "a cat"}\n```', ["a cat"]),
+        ("p.txt", "a → b\n", ["a → b"]),
         ("p.txt", "a {red|blue} circle\n", ["a red circle", "a blue circle"]),
         ("p.txt", "a {big {cat|dog}|fish}\n", ["a big cat", "a fish", "a big dog"]),
         ("p.txt", "a sign \\{a|b\\} {c}, \\[d|e\\] [at 10:30]\n", ["a sign {a|b} {c}, [d|e] [at 10:30]"]),
@@ -142,6 +149,14 @@ def test_ambiguous_files_are_rejected_with_their_line(tmp_path, name, content, w
 def test_space_before_a_completion_is_kept(tmp_path):
     path = write(tmp_path / "t.csv", "prompt,completion\nEnglish:, a circle\n")
     assert [text for _, text in load_texts(DataConfig(path=str(path)))] == [" a circle"]
+
+
+def test_conversation_is_normalized_but_keeps_the_no_break_spaces_of_typography(tmp_path):
+    turns = [{"from": "human", "value": "Un\xa0cafe\u0301\xa0?"}, {"from": "gpt", "value": "«\xa0A 10\xa0km\xa0»"}]
+    path = write(tmp_path / "t.jsonl", json.dumps({"conversations": turns}))
+    [(prompt, text)] = load_texts(DataConfig(path=str(path)))
+    assert prompt.content == [{"role": "user", "content": "Un café\xa0?"}]
+    assert text == turns[1]["value"]
 
 
 def test_named_columns_are_found_in_any_spelling_below_a_title(tmp_path):
@@ -223,6 +238,13 @@ def test_caption_files_may_have_a_folder_of_their_own(tmp_path, caplog, image):
     assert read_captions(tmp_path) == ["a tabby"]
     assert count_images(DataConfig(path=str(tmp_path))) == 1
     assert "not read" not in caplog.text
+
+
+def test_caption_of_a_missing_example_image_is_reported(tmp_path, caplog):
+    write_images(tmp_path, "my cat.png")
+    write(tmp_path / "metadata.csv", "file_name,text\nmy\xa0cat.png,a tabby\ndog.png,a pug\n")
+    assert [row.caption for row in iter_reference_rows(TrainingData(path=str(tmp_path), triggers=[]))] == ["a tabby"]
+    assert "metadata.csv, line 3" in caplog.text
 
 
 def test_choices_in_a_caption_are_its_alternatives(tmp_path):

@@ -1,7 +1,7 @@
 """The model card of a LoRA: what it was trained on, what that changed, and how to load it.
 
-People share the card and the file, so they hold no settings, local paths, prompts or captions: the run folder keeps
-those. A run always writes the same bytes, without dates and durations.
+People share the model card and the LoRA file, so they hold no settings, local paths, prompts or captions. The run
+folder keeps those. A run always writes the same bytes, without dates and durations.
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ def read_modification_times(folder: Path) -> dict[Path, int]:
     return {path: path.stat().st_mtime_ns for path in folder.rglob("*")}
 
 
-def test_resume_changes_nothing_and_says_how_to_continue(earlier_run):
+def test_resume_rejects_a_too_old_run_without_writing_and_suggests_init_from(earlier_run):
     before = read_modification_times(earlier_run)
     assert "adapter.init_from" in run_cli_failing("resume", earlier_run, code=1)
     assert read_modification_times(earlier_run) == before

@@ -13,11 +13,13 @@ from typing import Any
 
 import pytest
 import torch
+from safetensors.torch import save_file
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from raftdiff.config.loading import load_preset
 from raftdiff.core.errors import ConfigError
 from raftdiff.data.input_images import open_input_image
+from raftdiff.pipelines.lora.read import read_lora
 from raftdiff.reporting.result import Result
 from raftdiff.reward_models.clip import ClipReward
 from raftdiff.storage.samples import SampleStore
@@ -236,6 +238,31 @@ def test_new_prompts_are_encoded_in_one_batch(tmp_path: Path):
 
 
 # -- offloading --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("offload", ["stages", "components", "diffusers"])
+def test_frozen_encoder_lora_is_offloaded_with_its_encoder(offload: str, tmp_path: Path):
+    reference = make_pipeline("sd-eps")
+    rounding = estimate_tolerance(*list_modules(reference), steps=2)
+    down, up = torch.randn(2, 4, reference.text_encoder.config.hidden_size, generator=torch.Generator().manual_seed(0))
+    key = "lora_te_text_model_encoder_layers_0_self_attn_v_proj"
+    file = tmp_path / "encoder.safetensors"
+    save_file({f"{key}.lora_down.weight": down, f"{key}.lora_up.weight": up.T.contiguous()}, file)
+    settings = {"adapter": {"init_from": str(file), "reference": "base"}, "training": {"precision": "fp32"}}
+    expected = align_family("sd-eps", reference, tmp_path / "cpu", **settings)
+
+    pipeline = make_pipeline("sd-eps").to(GPU)
+    if offload == "diffusers":
+        pipeline.enable_model_cpu_offload()
+        offload = "auto"
+    result = align_family("sd-eps", pipeline, tmp_path, model={"offload": offload}, **settings)
+
+    assert_trained(result)
+    assert_same_samples(result, expected, rounding)
+    exported, expected_weights = (read_lora(each.lora_path, reference) for each in (result, expected))
+    names = [name for name in expected_weights if name.startswith("text_encoder.")]
+    assert len(names) == 2
+    assert_all_same([exported[name] for name in names], [expected_weights[name] for name in names])
 
 
 def test_offloaded_text_encoders_cannot_be_trained(tmp_path: Path):

@@ -144,12 +144,13 @@ def draw_sign(*lines: str) -> Image.Image:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("rule", "expected"), [("words", [0.0, 4 / 6, 1.0]), ("flow-grpo", [1.0, 1.0, 1.0])])
+@pytest.mark.parametrize(("rule", "expected"), [("words", [4 / 6, 1.0, 0.4, 0.0]), ("flow-grpo", [1.0] * 4)])
 def test_ocr_rules_on_rendered_signs(rule, expected):
     samples = [
-        sample('a sign "OPEN"', draw_sign("OPEN").rotate(180)),
         sample('a sign "OPEN"', draw_sign("OOPENN")),
         sample('"OPEN" below the name "BAKERY"', draw_sign("BAKERY", "OPEN")),
+        sample('"OPEN" below the name "BAKERY"', draw_sign("OPEN")),
+        sample('a sign "OPEN"', draw_sign("OPEN").rotate(180)),
     ]
     assert OcrReward(rule=rule).score(samples).tolist() == pytest.approx(expected)
 

@@ -11,6 +11,7 @@ import numpy as np
 import peft
 import pytest
 import torch
+from PIL import Image
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
@@ -113,17 +114,39 @@ def test_pickle_with_code_is_not_run(tmp_path):
     assert not (tmp_path / "touched").exists()
 
 
-def test_lokr_is_judged_like_its_merged_model(tmp_path):
-    pipeline = make_tiny_pipeline()
+def save_lokr(file: Path, unet: torch.nn.Module) -> Path:
     generator = torch.Generator().manual_seed(0)
     state = {}
-    for name, layer in pipeline.unet.named_modules():
+    for name, layer in unet.named_modules():
         if name.endswith(("to_v", "conv2")):
             rows, columns, *kernel = layer.weight.shape
             key = f"lora_unet_{name.replace('.', '_')}"
             state[f"{key}.lokr_w1"] = torch.randn(2, 2, generator=generator) / 4
             state[f"{key}.lokr_w2"] = torch.randn(rows // 2, columns // 2, *kernel, generator=generator) / 2
-    save_file(state, tmp_path / "lokr.safetensors")
+    save_file(state, file)
+    return file
+
+
+def test_lokr_is_sampled_like_its_merged_model(tmp_path):
+    file = save_lokr(tmp_path / "lokr.safetensors", load_model(raftdiff.RunConfig().model).unet)
+    merged = load_model(raftdiff.RunConfig().model)
+    raftdiff.load_lora(merged, str(file), 0.1)
+    merged.save_pretrained("merged-model")
+
+    def sample(name: str, *options: object) -> np.ndarray:
+        result = run_cli("sample", *options, "--prompts", "a red circle", "--seeds=1", "--steps=2", "--output", name)
+        assert result.code == 0, result.err
+        [image] = Path(name).glob("[0-9]*.png")
+        return np.asarray(Image.open(image), dtype=float)
+
+    attached = sample("attached", "--lora", file, "--strength=0.1")
+    assert np.abs(attached - sample("base")).mean() > 1
+    assert np.abs(attached - sample("merged", "--model=merged-model")).mean() < 0.1
+
+
+def test_lokr_is_judged_like_its_merged_model(tmp_path):
+    pipeline = make_tiny_pipeline()
+    save_lokr(tmp_path / "lokr.safetensors", pipeline.unet)
     merged = make_tiny_pipeline()
     raftdiff.load_lora(merged, str(tmp_path / "lokr.safetensors"), 0.5)
     plain = save_lora(tmp_path / "plain.safetensors")

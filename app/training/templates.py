@@ -16,7 +16,7 @@ from raftdiff.assembly.prompts import build_prompts
 from raftdiff.assembly.resolve import create_algorithm, resolve
 from raftdiff.assembly.rewards import get_requirement
 from raftdiff.assembly.triggers import list_trigger_candidates, resolve_triggers
-from raftdiff.config.loading import list_presets, load_config, load_preset, parse_config
+from raftdiff.config.loading import list_presets, load_preset, parse_config, read_config_file
 from raftdiff.config.open_settings import fill_open_settings
 from raftdiff.config.overrides import set_setting
 from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
@@ -56,7 +56,7 @@ class ConfigTemplates:
 
     def __init__(self, config: AppConfig, model: ModelConfig):
         self._app_config = config
-        self._files = {f"file {path.name}": load_config(path) for path in config.configs}
+        self._files = {f"file {path.name}": read_config_file(path) for path in config.configs}
         presets = [load_preset(name) for name in sorted(list_presets(), key=lambda name: name != "demo")]
         self._templates = [*self._files.values(), *(preset for preset in presets if preset.model.modality == "image")]
         self._models = {model.path: model}

@@ -121,6 +121,9 @@ class Lora(Adapter):
         super().__init__(pipeline, name)
         self.base_metadata = {"base_fingerprint": self.fingerprint, "base_dtype": get_base_format(self.denoiser)}
         initial_state = read_initial_lora(pipeline, adapter)
+        if adapter.drop_frozen_encoders:
+            trained = (name, *self._choose_text_encoders(adapter, ()))
+            initial_state = {key: value for key, value in initial_state.items() if key.partition(".")[0] in trained}
         initial_by_component = group_by_component(initial_state)
         encoders = self._choose_text_encoders(adapter, initial_by_component.keys() - {name})
         self.modules = {component: getattr(pipeline, component) for component in (name, *encoders)}
@@ -203,7 +206,8 @@ class Lora(Adapter):
         if unsupported := sorted(set(initial_encoders) - set(encoders)):
             raise ConfigError(
                 f"adapter.init_from: {adapter.init_from} has weights for the {unsupported[0]}, which diffusers cannot "
-                "load from an exported LoRA; move it to model.loras, to train another LoRA on top of it"
+                "load from an exported LoRA; move it to model.loras, to train another LoRA on top of it, or set "
+                "adapter.drop_frozen_encoders"
             )
         if not adapter.text_encoders:
             encoders = [name for name in encoders if name in initial_encoders]

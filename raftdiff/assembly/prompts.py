@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Literal, NamedTuple
 
+from raftdiff.config.loading import has_earlier_format
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.types import Prompt
@@ -48,6 +49,7 @@ HELD_OUT_FRACTION = 0.2
 MIN_HELD_OUT = 8  # confidence intervals over fewer prompts are too wide to be useful
 MIN_TRAINING_PROMPTS = 12  # that must remain
 MAX_HELD_OUT = 48  # as many as the presets evaluate on
+EARLIER_MIN_PROMPTS_TO_SPLIT = 40  # up to 0.8.0
 MAX_OTHER_PROMPTS = 24
 GENERAL_PROMPTS = {"image": "packaged:held-out", "text": "packaged:general-text"}
 
@@ -156,8 +158,7 @@ def build_prompts(
         return [], add_triggers(load(config.evaluation.prompts), config.triggers)
     prompts = add_triggers(load(config.prompts.source, require_variety=True), config.triggers)
     if not config.evaluation.prompts:
-        # Runs of earlier versions held out none of fewer than 40 prompts, and none can be held out afterwards.
-        if config.evaluation.hold_out and trains_on_prompts and not is_evaluated_on(config.folder, prompts):
+        if config.evaluation.hold_out and trains_on_prompts and not _has_trained_on_all(config, prompts):
             return _split_prompts(prompts)
         return prompts, prompts
     given_held_out = load(config.evaluation.prompts)
@@ -169,6 +170,13 @@ def build_prompts(
     if not prompts:
         raise ConfigError("every training prompt is also held out: change prompts.source or evaluation.prompts")
     return prompts, held_out
+
+
+def _has_trained_on_all(config: RunConfig, prompts: Sequence[Prompt]) -> bool:
+    """Return whether a run has started without holding out any of its prompts, so that none can be held out now."""
+    if has_earlier_format(config.paths) and len(prompts) < EARLIER_MIN_PROMPTS_TO_SPLIT:
+        return True
+    return is_evaluated_on(config.folder, prompts)
 
 
 def build_other_prompts(

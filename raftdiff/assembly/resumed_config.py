@@ -6,6 +6,7 @@ import logging
 from operator import attrgetter
 from pathlib import Path
 
+from raftdiff.config.formats import EARLIER_INPUT_SETTINGS
 from raftdiff.config.loading import (
     diff_configs,
     is_immutable,
@@ -57,6 +58,10 @@ def prepare_resume(config: RunConfig, *, allow_code: bool = False) -> RunConfig:
     kept = {key for key in chosen - derived if is_immutable(key) and not is_recipe_setting(key)}
     if config.data and previous.data:  # which `resolve` leaves open
         kept.add("data.eval_fraction")
+    for key in EARLIER_INPUT_SETTINGS:
+        section = key.partition(".")[0]
+        if getattr(config, section) and getattr(previous, section):
+            kept.add(key)
     config = fill_open_settings(config, {key: attrgetter(key)(previous) for key in kept})
     if "training.steps" in chosen:  # a recipe that divides its steps among the rounds would shorten further ones
         config = fill_open_settings(config, {"training.steps": previous.training.steps})

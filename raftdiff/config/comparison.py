@@ -8,6 +8,7 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
+from .key_hosts import check_backup_confirmed
 from .loading import get_section_class, load_preset, parse_config, validate_settings
 from .paths import expand_path
 from .schema import BaseConfig, PositiveInt, RunConfig, ShorthandConfig
@@ -91,10 +92,13 @@ def load_compare_config(path: Path | str) -> CompareConfig:
     """Read the settings of a comparison.
 
     Raises:
-        ConfigError: the file cannot be read, or a key is unknown or invalid.
+        ConfigError: the file cannot be read, a key is unknown or invalid, or a `remote_uri` is not confirmed.
     """
     values = read_yaml(path, if_missing="docs/algorithms.md has an example")
-    return validate_settings(CompareConfig, values, where=str(path))
+    config = validate_settings(CompareConfig, values, where=str(path))
+    for settings in (config.base, *config.methods.values()):
+        check_backup_confirmed(str(settings.get("remote_uri") or ""), path)
+    return config
 
 
 def merge_settings(*settings: Mapping[str, object]) -> dict[str, object]:

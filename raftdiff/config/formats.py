@@ -31,6 +31,9 @@ REMOVED_SETTINGS = (
 )
 """What earlier formats have saved, and the schema lacks. "0" stands for every item of a list."""
 
+EARLIER_INPUT_SETTINGS = ("adapter.drop_frozen_encoders", "references.split_near_copies", "data.split_by_prompt")
+"""What `keep_earlier_inputs` sets."""
+
 
 def pop_format(values: dict[str, Any], path: Path | str) -> int:
     """Remove and return the format number of saved settings, or 0 if they have none.
@@ -82,6 +85,25 @@ def migrate_settings(values: dict[str, Any], number: int) -> dict[str, str]:
         for value in filter(None, _pop_values(values, key)):
             dropped[key] = f"{key}: {short_repr(value)}, which {reason}"
     return dropped
+
+
+def keep_earlier_inputs(values: dict[str, Any], number: int) -> None:
+    """State, in place, what an earlier run has started from and held out, where today's defaults differ.
+
+    Its LoRA was trained on that, so neither resuming nor evaluating may change it. New runs take the defaults.
+
+    Args:
+        values: the content of a config.yaml, which is not validated yet.
+        number: its format.
+    """
+    if number > 4:
+        return
+    if _get_value(values, "adapter.init_from") and _get_value(values, "model.modality") != "text":
+        values["adapter"]["drop_frozen_encoders"] = True
+    if _get_value(values, "references.eval_fraction"):
+        values["references"]["split_near_copies"] = True
+    if _get_value(values, "data.eval_fraction"):
+        values["data"]["split_by_prompt"] = True
 
 
 def migrate_given_optimizer(values: dict[str, Any], used: TrainingConfig) -> None:

@@ -19,7 +19,15 @@ from raftdiff.core.fields import BaseConfig
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.core.suggestions import find_closest_name, suggest_name
 
-from .formats import MIN_RESUMABLE_FORMAT, RUN_FORMAT, migrate_given_optimizer, migrate_settings, pop_format
+from .formats import (
+    MIN_RESUMABLE_FORMAT,
+    RUN_FORMAT,
+    keep_earlier_inputs,
+    migrate_given_optimizer,
+    migrate_settings,
+    pop_format,
+)
+from .key_hosts import check_backup_confirmed
 from .open_settings import close_triggers, fill_open_settings
 from .recipes import ROUND_SETTINGS, fill_rounds
 from .schema import AUTO, RunConfig, ServerConfig, get_field_modality
@@ -44,8 +52,15 @@ def load_config(path: Path | str) -> RunConfig:
 
     Raises:
         ConfigError: the file or one of its settings is invalid. The message names the file, the key and the nearest
-            known name.
+            known name. Or the file has a `remote_uri` that `RAFTDIFF_REMOTE_URI` does not confirm.
     """
+    config = read_config_file(path)
+    check_backup_confirmed(config.remote_uri, path)
+    return config
+
+
+def read_config_file(path: Path | str) -> RunConfig:
+    """Do what `load_config` does, for a caller that uploads nothing or checks `remote_uri` itself."""
     values = _read_mapping(path)
     if "format" in values or Path(path).name == RELATIVE_PATHS.given_config.name:
         for dropped in migrate_settings(values, pop_format(values, path)).values():
@@ -68,6 +83,7 @@ def load_saved_config(path: Path) -> RunConfig:
     values = _read_mapping(path)
     number = pop_format(values, path)
     migrate_settings(values, number)
+    keep_earlier_inputs(values, number)
     if number >= MIN_RESUMABLE_FORMAT:
         return fill_rounds(parse_config(values, where=str(path)))
     match values:

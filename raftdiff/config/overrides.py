@@ -13,14 +13,15 @@ from typing import Annotated, Any, Literal, get_args, get_origin
 
 from pydantic import TypeAdapter
 
+from raftdiff.config.key_hosts import check_backup_confirmed
 from raftdiff.config.loading import (
     describe_setting,
     get_section_class,
     list_settings,
-    load_config,
     load_preset,
     load_saved_config,
     normalize_list_indices,
+    read_config_file,
     suggest_keys,
     validate_settings,
 )
@@ -80,6 +81,8 @@ def parse_config_arguments(arguments: Sequence[str], args: Namespace, *, parser:
     file = arguments[0] if arguments and not arguments[0].startswith("-") else None
     values = load_base_config(file, args.preset).model_dump(mode="json")
     overrides = _parse_overrides(arguments[1:] if file else arguments)
+    if file and args.command == "train" and "remote_uri" not in overrides:
+        check_backup_confirmed(values["remote_uri"], file)
     if overrides.get("model.path"):
         _prepare_model_replacement(values["model"], overrides["model.path"][0])
     for key in sorted(overrides, key=lambda key: key.count(".")):  # whole sections before the settings in them
@@ -96,7 +99,7 @@ def load_base_config(file: str | None, preset: str | None) -> RunConfig:
     if file and preset:
         raise ConfigError("give a file or a --preset, not both")
     if file:
-        return load_config(file)
+        return read_config_file(file)
     if preset:
         return load_preset(preset)
     return RunConfig()

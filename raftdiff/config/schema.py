@@ -252,6 +252,8 @@ class AdapterConfig(BaseConfig):
     text_encoders: Annotated[bool, IMAGE_ONLY] = False
     """Also train a LoRA on the attention layers of the CLIP text encoders of Stable Diffusion, SDXL, SD3 and Flux
     (docs/lora.md#rank-layers-and-variants)."""
+    drop_frozen_encoders: Annotated[bool | None, IMAGE_ONLY] = None
+    """Leave out the weights of `init_from` for text encoders that are not trained. Runs of 0.8.0 or earlier do."""
 
 
 class PromptsConfig(ShorthandConfig):
@@ -610,6 +612,8 @@ class DataConfig(ShorthandConfig):
     """Fraction of prompts whose preference pairs are held out for evaluation
     (docs/dpo-and-policy-gradients.md#held-out-pairs); none if absent. `sft` holds out this fraction of its examples,
     and stops when the loss on them rises. If absent, that is a tenth, at most 64, if there are at least 20."""
+    split_by_prompt: bool | None = None
+    """Hold out all examples of a prompt together, even for `sft` on images. Runs of 0.8.0 or earlier do."""
     mix_ratio: FractionBelowOne = 0.25
     """Fraction of each round's training set that comes from this data. Algorithms that train on it alone (`sft`,
     offline `dpo`) use all of it, and ReST selects from it as from generated samples."""
@@ -650,6 +654,8 @@ class ReferencesConfig(ShorthandConfig):
     place."""
     eval_fraction: FractionBelowOne = 0.2
     """Fraction of the images in `path` that are held out for evaluation."""
+    split_near_copies: bool | None = None
+    """Hold out images without their near copies. Runs of 0.8.0 or earlier do."""
     trigger: Phrase | None = None
     """A word or phrase that stands for the examples. It is put in front of each prompt, and each caption of an example,
     that lacks it, or in place of `[trigger]`. If absent, see `adapter.triggers`."""

@@ -197,6 +197,10 @@ class RunPaths:
         """The store of the previews of rounds that were not evaluated."""
         return self.evaluation / "previews"
 
+    def earlier_evaluations(self, run_format: int) -> Path:
+        """Return the folder of the evaluations that the migration to a format has replaced."""
+        return self.folder / f"before-format-{run_format}"
+
     def evaluation_at(self, guidance_scale: float) -> Path:
         """Return the store of the held-out samples at a guidance scale."""
         return self.evaluation / f"guidance-{guidance_scale:g}"

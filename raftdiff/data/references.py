@@ -30,6 +30,7 @@ from .image_folders import (
     iter_image_rows,
 )
 from .images import FORMATS, decode_image
+from .notices import log_once
 from .readers import iter_file_rows
 from .rows import DataRow, find_file, validate_text
 from .webui_syntax import escape_brackets
@@ -54,6 +55,7 @@ def iter_reference_rows(data: TrainingData, files: Collection[str] | None = None
     """
     folder = Path(data.path)
     listed = {}
+    missing = []
     for table in sorted(filter(is_metadata_table, folder.rglob("*"))) or find_caption_tables(folder):
         for row in iter_file_rows(table, data.columns.values()):
             mapped = row.map_columns(data.columns)
@@ -62,6 +64,10 @@ def iter_reference_rows(data: TrainingData, files: Collection[str] | None = None
                 with suppress(OSError, RuntimeError):  # a name that is too long, or circular links
                     file = find_file(table.parent, validate_text(name, row.where)).resolve()
                     listed[file] = [escape_brackets(caption) for caption in mapped.captions]
+                    if not file.is_file():
+                        missing.append(row.where)
+    if missing:
+        log_once(f"{len(missing):,} captions are not used, because their image is missing; the first: {missing[0]}")
     rows = []
     for row in sorted(iter_image_rows(folder, class_folders=False), key=lambda row: row.where):
         captions = listed.get(Path(row.where).resolve(), row.values["caption"])
@@ -95,8 +101,10 @@ def load_references(config: ReferencesConfig) -> ReferenceSet:
     held_out_indices: set[int] = set()
     if config.eval_fraction:
         count = min(max(1, round(config.eval_fraction * len(liked))), len(liked) - 1)
-        thumbnails = [_read_thumbnail(image.path, image.digest) for image in liked]
-        held_out_indices = choose_held_out_images(thumbnails, count)
+        held_out_indices = set(range(count))
+        if not config.split_near_copies:
+            thumbnails = [_read_thumbnail(image.path, image.digest) for image in liked]
+            held_out_indices = choose_held_out_images(thumbnails, count)
     train = [image for index, image in enumerate(liked) if index not in held_out_indices]
     return ReferenceSet(train=train, held_out=[liked[index] for index in sorted(held_out_indices)], disliked=disliked)
 

@@ -59,6 +59,7 @@ from .folder.fingerprints import (
 from .folder.initial_lora import keep_initial_lora
 from .folder.kept_samples import discard_old_samples
 from .folder.migration import is_recipe_setting
+from .reevaluation import MigrationChanges, accept_changes, find_migration_changes, reevaluate_if_due
 from .run import Run
 from .trial import probe_servers, run_trial_step
 
@@ -112,7 +113,9 @@ def start_or_resume(run: Run, context: Context, *, resume: bool) -> int:
     if resume and not started:
         raise ResumeError(f"{folder} contains no run to resume: config.yaml is missing")
     checkpoint = _find_checkpoint_to_resume(run, context) if started else None
-    fingerprints = _check_inputs(run, context, checkpoint, started=started)
+    fingerprints = compute_fingerprints(run)
+    changes = find_migration_changes(run.config, fingerprints)
+    _check_inputs(run, context, checkpoint, fingerprints, changes, started=started)
     if checkpoint is None or checkpoint.round < run.config.rounds:
         probe_servers(run)
         run_trial_step(run)  # before config.yaml exists, so that a corrected run can start in the same folder
@@ -123,12 +126,14 @@ def start_or_resume(run: Run, context: Context, *, resume: bool) -> int:
     if context.is_main:
         with wrap_os_errors(folder):
             _reset_folder(run, context, checkpoint, provisional)
+            accept_changes(context, checkpoint, changes)
             _save_inputs(run, fingerprints, started=started)
     context.wait_for_everyone()
 
     if checkpoint is None:
         return 0
     _restore_checkpoint(run, context, checkpoint, costs)
+    reevaluate_if_due(run, context, checkpoint)
     return checkpoint.step
 
 
@@ -159,18 +164,26 @@ def _warn_if_baseline_is_lost(run: Run) -> None:
         )
 
 
-def _check_inputs(run: Run, context: Context, checkpoint: Checkpoint | None, *, started: bool) -> dict[str, str]:
-    """Check that the model, data and rewards are those that the run started with, and return their fingerprints."""
+def _check_inputs(
+    run: Run,
+    context: Context,
+    checkpoint: Checkpoint | None,
+    fingerprints: dict[str, str],
+    changes: MigrationChanges,
+    *,
+    started: bool,
+) -> None:
+    """Check that the model, data and rewards are those that the run started with, apart from `changes`."""
     if checkpoint is not None:
         _check_checkpoint_inputs(run, checkpoint)
-    fingerprints = compute_fingerprints(run)
-    check_fingerprints(run, context, fingerprints, started=started)
+    unchanged = {name: value for name, value in fingerprints.items() if name not in changes.inputs}
+    check_fingerprints(run, context, unchanged, started=started)
     # Even a new run of `compare` has the base model's samples and scores, from an earlier one.
     has_baseline = started or bool(open_baseline_store(context.folder).rounds())
     if broadcast(run.accelerator, has_baseline):
         set_baselines(run, context, context.folder)
-    check_rewards_unchanged(run, context)
-    return fingerprints
+    if not changes.outdates_evaluations:
+        check_rewards_unchanged(run, context)
 
 
 def _save_inputs(run: Run, fingerprints: dict[str, str], *, started: bool) -> None:
@@ -395,7 +408,8 @@ def _check_checkpoint_inputs(run: Run, checkpoint: Checkpoint) -> None:
             f"({checkpoint.meta['fingerprint']}, here {fingerprint}); if the model has changed on the Hub, set "
             "model.revision in config.yaml to its earlier commit, which `hf cache ls --revisions` shows"
         )
-    if checkpoint.meta["data"] != run.data_fingerprint:
+    is_earlier = has_earlier_format(RunPaths(checkpoint.folder))  # see `find_migration_changes`
+    if checkpoint.meta["data"] != run.data_fingerprint and not is_earlier:
         sections = (run.config.references, run.config.data)
         data_path = " or ".join(dict.fromkeys(section.path for section in sections if section and section.path))
         raise ChangedRunError(f"the data in {data_path} changed since {checkpoint.folder} was written: restore them")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
@@ -36,6 +36,11 @@ def append_metrics(path: Path, report: RoundReport) -> None:
     """
     line = _get_adapter(RoundReport).dump_json(report) + b"\n"
     write_file(path, _read_complete_lines(path) + line)
+
+
+def write_metrics(path: Path, reports: Sequence[RoundReport]) -> None:
+    """Replace the reports of all rounds, atomically. See `append_metrics`."""
+    write_file(path, b"".join(_get_adapter(RoundReport).dump_json(report) + b"\n" for report in reports))
 
 
 def read_metrics(path: Path) -> list[RoundReport]:

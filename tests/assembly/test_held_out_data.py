@@ -45,6 +45,12 @@ def test_near_copies_of_example_images_stay_on_one_side(tmp_path, edit):
     assert train.isdisjoint(held_out)
 
 
+def test_earlier_runs_hold_out_the_first_example_images(tmp_path):
+    config = ReferencesConfig(path=write_photos(tmp_path / "photos", 10, "darker"), split_near_copies=True)
+    references = load_references(config)
+    assert [image.digest for image in references.held_out] == sorted(image.digest for image in references.liked)[:4]
+
+
 def make_sft_run(folder: Path, **data):
     settings = {"algorithm": {"name": "sft"}, "data": {"path": str(folder), **data}, "adapter": {"triggers": []}}
     return make_pipeline_run(make_tiny_config(folder.parent / "runs", **settings))
@@ -63,6 +69,13 @@ def test_near_copies_in_a_data_set_stay_on_one_side(tmp_path):
 def test_sft_holds_out_a_tenth_of_the_images_and_no_whole_class(tmp_path, count, fraction, num_held_out):
     run = make_sft_run(write_photos(tmp_path / "photos", count), eval_fraction=fraction)
     assert (len(run.data), len(run.held_out_data)) == (count - num_held_out, num_held_out)
+
+
+@pytest.mark.integration
+def test_earlier_runs_hold_out_a_whole_caption(tmp_path):
+    run = make_sft_run(write_photos(tmp_path / "photos", 6), eval_fraction=0.2, split_by_prompt=True)
+    assert len(run.held_out_data) == 3
+    assert len({row.sample.prompt.text for row in run.held_out_data}) == 1
 
 
 @pytest.mark.integration

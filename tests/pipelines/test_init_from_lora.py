@@ -148,6 +148,11 @@ def test_frozen_text_encoder_weights_act_like_trained_ones(lora_with_encoder: Pa
     assert frozen.text_encoder_parameters() == []
 
 
+def test_dropped_text_encoder_weights_leave_the_lora_of_the_denoiser(lora_with_encoder: Path):
+    dropped = make_initialized_policy(lora_with_encoder, drop_frozen_encoders=True)
+    assert dropped.fingerprint() == make_initialized_policy(lora_with_encoder.with_name(ADAPTER_FILE)).fingerprint()
+
+
 @pytest.mark.integration
 def test_run_exports_the_text_encoder_weights_of_its_initial_lora(lora_with_encoder: Path, tmp_path: Path):
     adapter = {"init_from": str(lora_with_encoder), "rank": None}

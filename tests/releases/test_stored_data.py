@@ -6,13 +6,14 @@ import json
 import sqlite3
 import tarfile
 from contextlib import closing
+from operator import attrgetter
 from pathlib import Path
 
 import pytest
 import torch
 import yaml
 from safetensors.torch import load_file
-from write_archive import IMAGE, make_gray_sample
+from write_archive import IMAGE, Crash, make_gray_sample
 
 import raftdiff
 from raftdiff.app.arena.votes import VOTES_FORMAT, VoteStore
@@ -20,21 +21,25 @@ from raftdiff.app.comparison import ComparisonSettings
 from raftdiff.app.gallery import GALLERY_FORMAT, Gallery
 from raftdiff.assembly.resolve import resolve
 from raftdiff.assembly.resumed_config import prepare_resume
-from raftdiff.config.formats import RUN_FORMAT
+from raftdiff.config.formats import EARLIER_INPUT_SETTINGS, RUN_FORMAT
 from raftdiff.config.loading import has_earlier_format, load_config
 from raftdiff.config.overrides import read_run_config
 from raftdiff.core.errors import StorageError, WeightsError
 from raftdiff.core.layout import RunPaths
 from raftdiff.loop.folder.checkpointing import load_export_adapter
+from raftdiff.loop.folder.fingerprints import EVALUATION_PROMPTS, load_fingerprints, save_fingerprints
 from raftdiff.loop.folder.migration import migrate_config
+from raftdiff.loop.reevaluation import find_migration_changes
 from raftdiff.reward_models.preferences.reward import PREFERENCE_FORMAT, PreferenceReward
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.learner_states import FORMAT_KEY
 from raftdiff.storage.manifests import publish_folder, read_meta
-from raftdiff.storage.metrics import read_metrics
+from raftdiff.storage.metrics import read_finished_reports, read_metrics
 from raftdiff.storage.safetensors_files import write_safetensors
+from raftdiff.storage.samples import SampleStore
 from support.cli import run_cli, run_cli_failing
 from support.rounding import assert_all_same
+from support.tiny_runs import RecordingDisplay
 
 ARCHIVES = {path.name.removesuffix(".tar.xz"): path for path in sorted(Path(__file__).parent.glob("*.tar.xz"))}
 IMAGE_RUN = RunPaths(Path("runs/image"))
@@ -169,6 +174,72 @@ def test_settings_of_adamw_stay_only_if_the_run_used_it(saved, optimizer, warmup
         )
     training = resolve(prepare_resume(migrate_config(read_run_config(IMAGE_RUN.folder)))).training
     assert (training.optimizer, training.warmup_steps) == (optimizer, warmup_steps)
+
+
+def test_run_keeps_its_split_and_its_initial_lora_and_a_new_run_does_not():
+    settings = {"adapter": {"init_from": "lora"}, "references": {"path": "a"}, "data": {"path": "b"}}
+    for path in (IMAGE_RUN.given_config, *IMAGE_RUN.folder.rglob("config.yaml")):
+        values = yaml.safe_load(path.read_text()) | {"algorithm": {"name": "sft"}}
+        for section, changes in settings.items():
+            fraction = {} if section == "adapter" else {"eval_fraction": 0.2}
+            values[section] = (values.get(section) or {}) | changes | fraction
+        path.write_text(yaml.safe_dump(values))
+    read = attrgetter(*EARLIER_INPUT_SETTINGS)
+    assert read(read_run_config(IMAGE_RUN.folder)) == (True, True, True)
+    given = load_config(IMAGE_RUN.given_config)
+    assert read(given) == (None, None, None)
+    assert read(prepare_resume(given)) == (True, True, True)  # as `align` resumes
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("crashes", [False, True])
+def test_run_whose_prompts_are_read_differently_is_evaluated_again(crashes, caplog):
+    """In the stored run, the prompts have another hash and the base model has other scores."""
+    fingerprints = load_fingerprints(IMAGE_RUN.folder)
+    save_fingerprints(IMAGE_RUN.folder, fingerprints | {EVALUATION_PROMPTS: "other"})
+    [folder] = IMAGE_RUN.list_evaluations()
+    store = SampleStore(folder)
+    ids = [sample.id for sample in store.list_samples(0)]
+    store.write_scores(0, 0, "image-stats", ids, [99.0] * len(ids))
+    lines = IMAGE_RUN.metrics.read_bytes()
+    before = read_metrics(IMAGE_RUN.metrics)
+
+    if crashes:
+
+        def crash(round, stage):
+            if (round, stage) == (2, "evaluate"):
+                raise Crash
+
+        config = prepare_resume(migrate_config(read_run_config(IMAGE_RUN.folder)))
+        with pytest.raises(Crash):
+            raftdiff.run_rounds(raftdiff.build(config, display=RecordingDisplay(crash)), resume=True)
+    assert "evaluated again" in resume(IMAGE_RUN, "--rounds=3")
+
+    assert "evaluation prompts" in caplog.text
+    assert (IMAGE_RUN.earlier_evaluations(RUN_FORMAT) / "metrics.jsonl").read_bytes() == lines
+    assert max(SampleStore(folder).read_scores(0)["image-stats"].values()) < 99
+    after = read_finished_reports(IMAGE_RUN.folder)
+    assert len(after) == 4
+    for round in (0, 2):
+        expected = before[round].evaluations[0].per_sample["image-stats"]
+        assert after[round].evaluations[0].per_sample["image-stats"] == pytest.approx(expected, abs=0.01)
+    assert "evaluated again" not in resume(IMAGE_RUN)
+
+
+@pytest.mark.parametrize(
+    ("reward", "is_outdated"),
+    [
+        ({"name": "geneval"}, True),
+        ({"name": "vqa-score"}, True),
+        ({"name": "ocr", "options": {"rule": "flow-grpo"}}, True),
+        ({"name": "judge", "options": {"judge": "yes-no"}}, True),
+        ({"name": "ocr"}, False),
+    ],
+)
+def test_corrected_rewards_outdate_the_evaluations(reward, is_outdated):
+    edit_settings(IMAGE_RUN.config, "evaluation", held_out_rewards=[reward])
+    changes = find_migration_changes(read_run_config(IMAGE_RUN.folder), load_fingerprints(IMAGE_RUN.folder))
+    assert changes.outdates_evaluations is is_outdated
 
 
 def test_run_opens_without_a_learning_rate_of_kfac(caplog):

@@ -36,6 +36,9 @@ from raftdiff.verdict.evaluation import count_samples
 BASE_MODEL = "the base model (model.path, adapter.init_from)"
 EXAMPLE_IMAGES = "the example images (references)"
 EVALUATION_PROMPTS = "the evaluation prompts (evaluation.prompts, evaluation.hold_out)"
+EVALUATION_METADATA = "the metadata of the evaluation prompts"
+TRAINING_PROMPTS = "the training prompts (prompts.source)"
+DATA = "the data (data.path)"
 WEIGHT_SUFFIXES = (".safetensors", ".bin", ".ckpt", ".gguf")
 NUM_HASHED_BLOCKS = 256  # of a weights file; reading all of a large one would be slow
 BLOCK_BYTES = 4096
@@ -62,8 +65,8 @@ def compute_fingerprints(run: Run) -> dict[str, str]:
         **_evaluation_fingerprints(run),
         **_reference_fingerprints(run),
         **_file_fingerprints(run.config),
-        "the training prompts (prompts.source)": _hash([(prompt.id, prompt.metadata) for prompt in run.prompts]),
-        "the data (data.path)": run.data_fingerprint,
+        TRAINING_PROMPTS: _hash([(prompt.id, prompt.metadata) for prompt in run.prompts]),
+        DATA: run.data_fingerprint,
         BASE_MODEL: run.policy.fingerprint(),
     }
 
@@ -121,7 +124,7 @@ def _evaluation_fingerprints(run: Run) -> dict[str, str]:
     """Hash the inputs of the base model's evaluation that do not depend on how the run trains."""
     fingerprints = {
         EVALUATION_PROMPTS: _hash([prompt.id for prompt in run.held_out]),  # in order: gains pair samples by position
-        "the metadata of the evaluation prompts": _hash({prompt.id: prompt.metadata for prompt in run.held_out}),
+        EVALUATION_METADATA: _hash({prompt.id: prompt.metadata for prompt in run.held_out}),
     }
     fingerprints |= _name_components(run.policy.component_fingerprints())
     return fingerprints
@@ -163,6 +166,11 @@ def load_fingerprints(folder: Path) -> dict[str, str] | None:
 def is_evaluated_on(folder: Path, prompts: Sequence[Prompt]) -> bool:
     """Return whether a folder has a run whose evaluation prompts are exactly these."""
     return (load_fingerprints(folder) or {}).get(EVALUATION_PROMPTS) == _hash([prompt.id for prompt in prompts])
+
+
+def list_changed_inputs(folder: Path, fingerprints: Mapping[str, str]) -> list[str]:
+    """Return the names of the fingerprints that differ from those that a run has recorded."""
+    return _changed_names(load_fingerprints(folder) or {}, fingerprints)
 
 
 def check_fingerprints(run: Run, context: Context, fingerprints: Mapping[str, str], *, started: bool) -> None:

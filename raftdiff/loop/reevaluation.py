@@ -61,7 +61,7 @@ def _is_corrected(reward: RewardConfig) -> bool:
     """Return whether a reward gave other scores in 0.8.0."""
     if reward.name == "ocr":
         return reward.options.get("rule") == "flow-grpo"
-    return reward.name in ("geneval", "vqa-score") or reward.options.get("judge") == "yes-no"
+    return reward.name in ("balance", "geneval", "vqa-score") or reward.options.get("judge") == "yes-no"
 
 
 def accept_changes(context: Context, checkpoint: Checkpoint | None, changes: MigrationChanges) -> None:

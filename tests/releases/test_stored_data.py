@@ -229,6 +229,7 @@ def test_run_whose_prompts_are_read_differently_is_evaluated_again(crashes, capl
 @pytest.mark.parametrize(
     ("reward", "is_outdated"),
     [
+        ({"name": "balance"}, True),
         ({"name": "geneval"}, True),
         ({"name": "vqa-score"}, True),
         ({"name": "ocr", "options": {"rule": "flow-grpo"}}, True),

@@ -5,15 +5,22 @@ from __future__ import annotations
 from argparse import Namespace
 
 from raftdiff.core.errors import ConfigError
+from raftdiff.runtime.processes.programs import configure_log_messages
 from raftdiff.runtime.processes.terminal import Console
-from raftdiff.workflows.export import export_lora, export_merged, push_to_hub
+from raftdiff.workflows.export import export_lora, export_merged, is_scaled_copy, push_to_hub
+
+from .libraries import prepare_model_libraries
 
 
 def run(args: Namespace, console: Console) -> None:
     """Export the LoRA or the merged model, and optionally upload it."""
+    configure_log_messages()
     if args.merged and args.format == "kohya":
         raise ConfigError("--merged writes a folder with the whole model, and kohya is a file with a LoRA; remove one")
-    options = {name: getattr(args, name) for name in ("dtype", "output", "round", "strength", "model")}
+    options = {name: getattr(args, name) for name in ("dtype", "round", "strength", "model")}
+    if args.merged or args.push_to_hub or not is_scaled_copy(args.folder, format=args.format, **options):
+        prepare_model_libraries()
+    options["output"] = args.output
     if args.merged:
         path = export_merged(args.folder, **options)
         console.print(f"model   {path}", soft_wrap=True)

@@ -16,8 +16,6 @@ from typing import TYPE_CHECKING, Any
 import torch
 from huggingface_hub import HfApi
 
-from raftdiff.assembly.build import build_policy, load_model
-from raftdiff.assembly.devices import get_default_device
 from raftdiff.assembly.triggers import TRIGGERS_FILE, combine_triggers, read_base_triggers, read_lora_header
 from raftdiff.config.loading import validate_settings
 from raftdiff.config.paths import expand_path
@@ -39,10 +37,10 @@ from raftdiff.reporting.model_card import (
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.sidecars import write_sidecars
 from raftdiff.reporting.usage import PATH_PLACEHOLDER, get_public_name
-from raftdiff.runtime.devices.memory import list_modules
 from raftdiff.runtime.devices.precision import DTYPES
 from raftdiff.runtime.devices.torch_state import default_torch_state
 from raftdiff.runtime.network.hub_kernels import block_hub_kernels
+from raftdiff.runtime.processes.import_warnings import suppress_import_warnings
 from raftdiff.storage.file_errors import wrap_os_errors
 from raftdiff.storage.files import write_file
 from raftdiff.storage.manifests import MANIFEST, is_intact, publish_folder, read_meta
@@ -52,6 +50,7 @@ from raftdiff.storage.samples import open_evaluation_store
 
 from .runs import RunLike, resolve_run_config
 from .saved_run import SavedRun, open_run
+from .scaled_lora import SETTINGS_ENTRY, can_scale_without_model, copy_scaled
 
 if TYPE_CHECKING:
     from raftdiff.pipelines.policy import PipelinePolicy
@@ -60,7 +59,6 @@ logger = logging.getLogger(__name__)
 
 MAX_SHARD_SIZE = "50GB"  # ComfyUI reads no shards, and diffusers' default of 10 GB would split SDXL's UNet in fp32
 BASE_ENTRIES = ("raftdiff.base_fingerprint", "raftdiff.base_dtype")  # of a header; they need the model's weights
-SETTINGS_ENTRY = "raftdiff.config"
 SOURCE_SUFFIX = "name_or_path"  # of the keys in which diffusers, transformers and peft save what they have loaded
 
 
@@ -69,6 +67,7 @@ class _ExportOptions(BaseConfig):
     dtype: Dtype
 
 
+@suppress_import_warnings()
 @block_hub_kernels()
 @default_torch_state()
 def export_lora(
@@ -84,7 +83,8 @@ def export_lora(
 ) -> Path:
     """Convert the LoRA of a finished run, like `raftdiff export`.
 
-    The export is reloaded to verify it, and a warning is logged if it differs from the trained LoRA.
+    The export is reloaded to verify it, and a warning is logged if it differs from the trained LoRA. If only the
+    strength changes, the run's verified file is scaled, and no model is loaded.
 
     Args:
         run: the run folder, or its configuration.
@@ -114,10 +114,17 @@ def export_lora(
     is_unchanged = format == "diffusers" and dtype == "fp32" and output is None and strength == 1
     if is_unchanged:
         return SavedRun(config=resolve_run_config(run), round=round).find_lora()
+    suffix = _format_suffix(round, strength)
+    if pipeline is None and is_scaled_copy(
+        run, format=format, dtype=dtype, round=round, strength=strength, model=model
+    ):
+        saved = SavedRun(config=resolve_run_config(run), round=round)
+        target = expand_path(output or saved.config.folder / f"lora{suffix}-{dtype}")
+        _write_scaled_copy(saved, strength, target)
+        return target
     with open_run(run, round=round, model=model, pipeline=pipeline) as saved:
         config = saved.config
         _reject_full_fine_tune(config, "convert")
-        suffix = _format_suffix(round, strength)
         if format == "kohya":
             target = expand_path(output or config.folder / f"{config.name}{suffix}-kohya.safetensors")
             _write_kohya_file(saved, strength, target, dtype)
@@ -125,6 +132,32 @@ def export_lora(
             target = expand_path(output or config.folder / f"lora{suffix}-{dtype}")
             _write_lora_folder(saved, strength, target, dtype)
     return target
+
+
+def is_scaled_copy(
+    run: RunLike, *, format: LoraFormat, dtype: Dtype, round: int | None, strength: float, model: str | Path | None
+) -> bool:
+    """Return whether `export_lora` only scales the run's file for these arguments, and so loads no model."""
+    is_same_format = format == "diffusers" and dtype == "fp32" and model is None
+    if strength == 1 or not is_same_format:
+        return False
+    return can_scale_without_model(SavedRun(config=resolve_run_config(run), round=round))
+
+
+def _write_scaled_copy(saved: SavedRun, strength: float, target: Path) -> None:
+    lora = saved.find_lora()
+    _check_output_folder(target)
+    with publish_folder(target, meta=read_meta(lora)) as staging:
+        copy_scaled(lora, staging, strength)
+        for file in staging.glob("*.safetensors"):
+            sort_header(file)
+        _write_scaled_card(staging, saved, strength)
+
+
+def _write_scaled_card(folder: Path, saved: SavedRun, strength: float) -> None:
+    result = Result.from_reports(saved.config, read_finished_reports(saved.config.folder))
+    card = format_model_card(result, has_preview=False, difference=None, strength=strength, round=saved.round)
+    (folder / MODEL_CARD_FILE).write_text(card, encoding="utf-8")
 
 
 def convert_for_comfyui(run: RunLike, output: Path, *, round: int | None = None) -> None:
@@ -223,9 +256,7 @@ def _write_lora_folder(saved: SavedRun, strength: float, target: Path, dtype: Dt
         for file in staging.glob("*.safetensors"):
             sort_header(file)
         if strength != 1:
-            result = Result.from_reports(saved.config, read_finished_reports(saved.config.folder))
-            card = format_model_card(result, has_preview=False, difference=None, strength=strength, round=saved.round)
-            (staging / MODEL_CARD_FILE).write_text(card, encoding="utf-8")
+            _write_scaled_card(staging, saved, strength)
         elif not _has_settings(lora):
             for name in (MODEL_CARD_FILE, PREVIEW_FILE):
                 if (lora / name).exists():
@@ -243,6 +274,8 @@ def _warn_on_mismatch(target: Path) -> Iterator[None]:
 
 def _load_policy(saved: SavedRun, lora: Path, strength: float) -> PipelinePolicy:
     """Load the model with a LoRA. Another base model is only worth a warning, because the LoRA stays the same."""
+    from raftdiff.assembly.build import build_policy
+    from raftdiff.assembly.devices import get_default_device
     from raftdiff.pipelines.lora.apply import scale_lora
     from raftdiff.pipelines.lora.lora import Lora
     from raftdiff.pipelines.lora.read import read_lora
@@ -262,6 +295,7 @@ def _load_policy(saved: SavedRun, lora: Path, strength: float) -> PipelinePolicy
     return policy
 
 
+@suppress_import_warnings()
 @block_hub_kernels()
 @default_torch_state()
 def export_merged(
@@ -329,6 +363,7 @@ def _merge_lora(saved: SavedRun, lora: Path, strength: float, dtype: Dtype) -> A
     Rounding the base model first would lose much of a small update, because the sums round back to the same values.
     """
     from raftdiff.pipelines.lora.apply import load_lora
+    from raftdiff.runtime.devices.memory import list_modules
 
     pipeline = _load_for_merging(saved, dtype)
     if not _is_more_precise(saved, dtype):  # merging in fp32 would take twice the memory for the same result
@@ -365,6 +400,7 @@ def _load_for_merging(saved: SavedRun, dtype: Dtype, *, verify: bool = True) -> 
     from raftdiff.pipelines.diffusion.label_pipelines import add_prompt_interface
     from raftdiff.pipelines.diffusion.loading.scheduler import configure_scheduler
     from raftdiff.pipelines.state import restore_pipeline
+    from raftdiff.runtime.devices.memory import list_modules
 
     update = {"dtype": dtype, "quantization": None, "attention": "sdpa", "offload": "none"}
     model = saved.config.model.model_copy(update=update)
@@ -426,6 +462,7 @@ def _check_output_folder(target: Path) -> None:
 
 def _compare_with_saved(pipeline: object, saved_model: ModelConfig) -> str | None:
     """Describe how a saved model differs from the one in memory, or return None if all weights are equal."""
+    from raftdiff.assembly.build import load_model
     from raftdiff.pipelines.pipeline_utils import get_denoiser
 
     try:

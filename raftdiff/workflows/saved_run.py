@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from raftdiff.assembly.build import load_model
 from raftdiff.config.overrides import is_single_file_name
 from raftdiff.config.run_commands import format_resume
 from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RunConfig
@@ -20,7 +19,6 @@ from raftdiff.storage.manifests import check_manifest
 from raftdiff.storage.metrics import is_finished, read_finished_reports
 from raftdiff.verdict.verdict import compute_run_verdict
 
-from .model_verification import find_model_mismatch
 from .runs import RunLike, resolve_run_config
 
 logger = logging.getLogger(__name__)
@@ -88,6 +86,7 @@ class SavedRun:
 
     def load_model(self, model: ModelConfig, device: str = "cpu") -> Any:
         """Return the caller's pipeline, or else load the model, with the run's chat template. See `load_model`."""
+        from raftdiff.assembly.build import load_model
         from raftdiff.pipelines.lora.companions import use_chat_template
         from raftdiff.pipelines.lora.files import list_weight_files
 
@@ -108,6 +107,8 @@ class SavedRun:
 
     def find_mismatch(self, pipeline: Any) -> str | None:
         """Return the result of `find_model_mismatch`, or None if the caller asked for another model."""
+        from .model_verification import find_model_mismatch
+
         return None if self.is_other_model else find_model_mismatch(self.config, pipeline)
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 import raftdiff
@@ -62,3 +64,15 @@ def test_card_of_a_scaled_export_says_so(run, round):
     card = (raftdiff.export_lora(run.folder, strength=0.7, round=round) / "README.md").read_text(encoding="utf-8")
     assert "**Strength:** 1. These weights are already scaled to 0.7" in card
     assert ("**Result:**" in card) == (round is None)
+
+
+def test_scaled_export_needs_no_model_and_equals_the_one_with_it(run, tmp_path):
+    base = Path(run.config.model.path)
+    expected = raftdiff.export_lora(run.folder, strength=0.7, model=base, output="expected")
+    moved = base.rename(tmp_path / "moved")
+    try:
+        assert run_cli("export", run.folder, "--strength=0.7", "--output=scaled").code == 0
+    finally:
+        moved.rename(base)
+    name = "pytorch_lora_weights.safetensors"
+    assert (tmp_path / "scaled" / name).read_bytes() == (expected / name).read_bytes()

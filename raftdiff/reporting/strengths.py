@@ -67,7 +67,10 @@ class StrengthComparison:
         """One sentence with the recommended strength."""
         if self.recommended is None:
             return "None of these strengths has a clear gain without harm."
-        return f"Use strength {self.recommended:g}: of these strengths, it has the highest gain without harm."
+        return (
+            f"Use strength {self.recommended:g}, if its samples in the report look right: of these strengths, it has "
+            "the highest gain without measured harm."
+        )
 
     @property
     def rows(self) -> dict[float, list[MetricRow]]:

@@ -8,17 +8,27 @@ from pathlib import Path
 
 import pytest
 import torch
+from peft.tuners.lora import LoraLayer
 from safetensors.torch import load_file
 
 import raftdiff
 from raftdiff.core.types import Prompt
 from raftdiff.loop.evaluation.final_evaluation import FRESH_SEED_OFFSET
 from raftdiff.loop.rounds import run_rounds
+from raftdiff.pipelines.lora.apply import scale_lora
+from raftdiff.pipelines.lora.read import read_lora
 from raftdiff.reporting.result import Result
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.stages.generation import make_evaluation_jobs
 from raftdiff.storage.samples import open_evaluation_store
-from support.tiny_runs import ADAPTER_FILE, ThreeWeights, make_three_weights_run, make_tiny_config
+from support.tiny_runs import (
+    ADAPTER_FILE,
+    ThreeWeights,
+    make_three_weights_run,
+    make_tiny_config,
+    make_tiny_pipeline,
+    redness,
+)
 
 pytestmark = pytest.mark.integration
 
@@ -124,3 +134,28 @@ def test_extension_keeps_a_recommended_lora_until_another_is_as_good(tmp_path, f
     improved = train(tmp_path, math.inf, rounds=7, resume=True)
     assert (improved.verdict.kind, improved.verdict.round) == ("healthy", 7)
     assert not torch.equal(read_color(improved), full_color)
+
+
+def test_both_files_of_a_pipeline_have_the_lower_strength(tmp_path):
+    pipeline = make_tiny_pipeline()
+    norms = []
+
+    def measure_norm() -> float:
+        layers = [module for module in pipeline.unet.modules() if isinstance(module, LoraLayer)]
+        norms.append(0.0 if layers[0].disable_adapters else next(layers[0].lora_B.parameters()).norm().item())
+        return norms[-1]
+
+    def gain(images, prompts):
+        return [score + 1000.0 * (measure_norm() > 0) for score in redness(images, prompts)]
+
+    def quality(images, prompts):
+        return [PROMPTS.index(prompt) - 20.0 * (measure_norm() > 0.9 * max(norms)) for prompt in prompts]
+
+    evaluation = {"held_out_rewards": [{"name": "quality"}], "verify_rewards": False}
+    config = make_tiny_config(tmp_path, rounds=1, prompts={"source": PROMPTS}, evaluation=evaluation)
+    result = run_rounds(raftdiff.build(config, pipeline=pipeline, rewards={"redness": gain, "quality": quality}))
+    assert result.strength == 0.8
+    base = make_tiny_pipeline()
+    expected = scale_lora(base, read_lora(config.paths.round_lora(1), base), 0.8)
+    for file in (result.lora_path, result.comfyui_path):
+        torch.testing.assert_close(read_lora(file, base), expected, rtol=2e-3, atol=1e-6)

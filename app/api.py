@@ -10,37 +10,41 @@ from raftdiff.app.arena.leaderboard import compute_agreements, compute_standings
 from raftdiff.app.training.votes import save_blind_test
 from raftdiff.config.loading import validate_settings
 
-from .comparison import ComparisonSettings, fill_image_settings, generate_comparison, iter_image_records, to_data_url
+from .archive import iter_image_metadata, to_data_url
+from .comparison import generate_comparison
 from .models import BASE, ModelVariant
 from .security import ENDPOINTS
+from .settings import ComparisonSettings, fill_image_settings
+from .voting import Voting
 from .workspace import Workspace
 
 
-def add_endpoints(workspace: Workspace) -> None:
-    """Register the public endpoints, which use the selected model. Must be called inside a `gr.Blocks` context."""
+def add_endpoints(workspace: Workspace, voting: Voting) -> None:
+    """Register the public endpoints, which use the selected model and its last project. Call it inside `gr.Blocks`."""
 
     def list_models() -> dict:
         """List the base model, the LoRAs and the rewards."""
-        models = workspace.refresh().models
+        models = workspace.refresh()
         return {"base": models.model.path, "loras": list(models.loras), "rewards": models.reward_names}
 
     def compare(settings: dict) -> list:
-        """Generate a comparison. The settings are the fields of `raftdiff.app.comparison.ComparisonSettings`."""
+        """Generate a comparison. The settings are the fields of `raftdiff.app.settings.ComparisonSettings`."""
         validated = validate_settings(ComparisonSettings, settings, where="settings")
-        arena = workspace.refresh()
-        *_, rows = generate_comparison(fill_image_settings(validated, arena.models, arena.settings), arena.models)
-        return [{**record, "image": to_data_url(image.png)} for record, image in iter_image_records(rows)]
+        models = workspace.refresh()
+        filled = fill_image_settings(validated, models, workspace.defaults.image_settings)
+        *_, rows = generate_comparison(filled, models)
+        return [{**record, "image": to_data_url(image.png)} for record, image in iter_image_metadata(rows)]
 
     def pair() -> dict:
         """Return a blind pair of images, and the token to vote on it."""
-        arena = workspace.load()
+        arena = voting.get_arena(voting.find_latest())
         issued = arena.next_pair() or arena.generate_pair()
         images = {"left": to_data_url(issued.left.png), "right": to_data_url(issued.right.png)}
         return {"token": issued.token, "prompt": issued.prompt, **images}
 
     def vote(token: str, choice: str) -> dict:
         """Vote `left`, `right`, `tie` or `bad` on a pair. Returns the model and the scores of each side."""
-        arena = workspace.load()
+        arena = voting.get_arena(voting.find_latest())
         recorded = arena.votes.record(token, choice)
         save_blind_test(arena)
         return {
@@ -51,7 +55,7 @@ def add_endpoints(workspace: Workspace) -> None:
 
     def leaderboard() -> dict:
         """Return the standings of the models, and how often each reward agrees with the votes."""
-        arena = workspace.load()
+        arena = voting.get_arena(voting.find_latest())
         votes = arena.votes.all()
         standings = compute_standings(votes, arena.models.compute_id(ModelVariant(name=BASE)))
         agreements = compute_agreements(votes, arena.models.penalties)

@@ -1,4 +1,4 @@
-"""Serve the LoRAs and the report of a run. A request names the run, never a path."""
+"""Serve the files of a run, and the votes of a project. A request names the run or the project, never a path."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from raftdiff.pipelines.lora.files import find_lora_file
 from raftdiff.workflows.export import convert_for_comfyui
 from raftdiff.workflows.saved_run import SavedRun
 
-from .runs import RunFolder, RunIndex, get_by_name
+from .messages import format_error
+from .runs import RunFolder, RunIndex, find_sidecars, get_by_name
+from .voting import Voting
 
 
 class Downloads:
@@ -30,11 +32,11 @@ class Downloads:
             if report:
                 return _send_run_file(opened, opened.paths.report, f"{opened.path.name}-report.html")
             if sidecar:
-                paths = {path.suffix: path for path in opened.result.sidecar_paths} if opened.result else {}
+                paths = find_sidecars(opened.path)
                 return _send_run_file(opened, get_by_name("sidecar", sidecar, paths), opened.path.name + sidecar)
             return self._send_lora(opened, round)
         except RaftdiffError as error:
-            return PlainTextResponse(str(error), 404)
+            return PlainTextResponse(format_error(error), 404)
 
     def _send_lora(self, run: RunFolder, round: int | None) -> Response:
         name = run.path.name if round is None else f"{run.path.name}-round-{round}"
@@ -47,6 +49,16 @@ class Downloads:
             file = find_lora_file(SavedRun(config=run.config, round=round).find_lora())
             return _send_run_file(run, file, f"{name}-diffusers.safetensors")
         return FileResponse(file, filename=f"{name}.safetensors", background=BackgroundTask(file.unlink))
+
+
+def send_votes(voting: Voting, project: str) -> Response:
+    """Return the votes of a project, as they are at this moment."""
+    try:
+        dataset = voting.get_votes(voting.projects.get(project)).export()
+    except RaftdiffError as error:
+        return PlainTextResponse(format_error(error), 404)
+    headers = {"cache-control": "no-store", "content-disposition": 'attachment; filename="preferences.parquet"'}
+    return Response(dataset, headers=headers, media_type="application/vnd.apache.parquet")
 
 
 def _send_run_file(run: RunFolder, path: Path, name: str) -> Response:

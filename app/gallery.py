@@ -1,4 +1,4 @@
-"""Store the images generated in the app, with their settings, in a SQLite database."""
+"""Store the images generated in the app, with their records, in a SQLite database."""
 
 from __future__ import annotations
 
@@ -8,18 +8,20 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
+from raftdiff.config.loading import validate_settings
+from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.reporting.images import view_sample
 from raftdiff.storage.database import Database
 
-from .comparison import ComparisonSettings
 from .models import GeneratedImage
+from .records import ImageRecord
 
 MAX_IMAGES = 2_000  # not counting favorites; the oldest are deleted first
+RESTORE_DAYS = 30  # for which a deleted image can be brought back
 
-GALLERY_FORMAT = 1  # raise it with any change of the tables, and migrate the earlier ones
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS images (
     id TEXT PRIMARY KEY, drawn_at REAL NOT NULL, favorite INTEGER NOT NULL DEFAULT 0, prompt TEXT NOT NULL,
@@ -27,8 +29,22 @@ CREATE TABLE IF NOT EXISTS images (
     png BLOB NOT NULL
 );
 CREATE INDEX IF NOT EXISTS newest ON images (drawn_at);
+CREATE TABLE IF NOT EXISTS deleted (id TEXT PRIMARY KEY REFERENCES images (id) ON DELETE CASCADE, at REAL NOT NULL);
+CREATE TABLE IF NOT EXISTS links (hash TEXT PRIMARY KEY, model TEXT NOT NULL);
 """
-COLUMNS = "id, favorite, prompt, seed, model, query, scores, small"
+MIGRATIONS = (  # add one with any change of the tables
+    # To format 2, which has two more tables, and in which the column `model` has the whole label.
+    "UPDATE images SET model = model || ', seed ' || seed",
+)
+IS_DELETED = "id IN (SELECT id FROM deleted)"
+COLUMNS = f"id, favorite, {IS_DELETED}, prompt, model, query, scores, small"
+
+View = Literal["all", "favorites", "deleted"]
+CONDITIONS: dict[View, str] = {
+    "all": f"NOT {IS_DELETED}",
+    "favorites": f"favorite AND NOT {IS_DELETED}",
+    "deleted": IS_DELETED,
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,18 +53,19 @@ class GalleryImage:
 
     id: str
     favorite: bool
+    is_deleted: bool
     prompt: str
-    seed: int
-    model: str
+    label: str
+    """See `ImageRecord.label`."""
     query: str
-    """The URL query string that restores the image's settings in the Compare tab."""
+    """Its record, as the query string of its link."""
     scores: Mapping[str, float]
     thumbnail: str
     """A data URL."""
 
 
 class Gallery:
-    """The database of generated images.
+    """The database of generated images, and of the links that the app has generated.
 
     Args:
         path: the SQLite file. It is created if it does not exist.
@@ -58,76 +75,99 @@ class Gallery:
     """
 
     def __init__(self, path: Path):
-        self._database = Database(path, SCHEMA, "images", format_number=GALLERY_FORMAT)
+        self._database = Database(path, SCHEMA, "images", migrations=MIGRATIONS)
 
-    def add(self, images: Iterable[tuple[str, ComparisonSettings, GeneratedImage]]) -> None:
-        """Store images, and delete the oldest beyond `MAX_IMAGES`. An image that is already stored moves to the front.
-
-        Args:
-            images: for each image, the name of its model, the settings that reproduce it, and the image.
-        """
+    def add(self, images: Iterable[tuple[ImageRecord, GeneratedImage]]) -> list[GalleryImage]:
+        """Store images, and delete the oldest beyond `MAX_IMAGES`. One that is already stored moves to the front."""
+        added = []
         with self._database.transaction() as connection:
-            for model, settings, image in images:
+            for record, image in images:
                 sample = image.sample
                 png = image.png
-                query = settings.to_query()
+                query = record.to_query()
                 image_id = hashlib.sha256(query.encode() + png).hexdigest()[:16]
-                scores = json.dumps(dict(image.scores))
-                thumbnail = view_sample(sample).data_url
+                description = (sample.prompt.text, sample.seed, record.label, query, json.dumps(dict(image.scores)))
                 connection.execute(
                     "INSERT INTO images VALUES (?, ?, 0, ?, ?, ?, ?, ?, ?, ?) "
                     "ON CONFLICT (id) DO UPDATE SET drawn_at = excluded.drawn_at, scores = excluded.scores",
-                    (image_id, time.time(), sample.prompt.text, sample.seed, model, query, scores, thumbnail, png),
+                    (image_id, time.time(), *description, view_sample(sample).data_url, png),
                 )
+                row = connection.execute(f"SELECT {COLUMNS} FROM images WHERE id = ?", (image_id,)).fetchone()
+                added.append(_parse_row(row))
             connection.execute(
                 "DELETE FROM images WHERE id IN "
                 "(SELECT id FROM images WHERE NOT favorite ORDER BY drawn_at DESC LIMIT -1 OFFSET ?)",
                 (MAX_IMAGES,),
             )
+            expiry = time.time() - RESTORE_DAYS * 24 * 3600
+            connection.execute("DELETE FROM images WHERE id IN (SELECT id FROM deleted WHERE at < ?)", (expiry,))
+        return added
 
-    def list_newest(self, limit: int, *, favorites_only: bool = False) -> list[GalleryImage]:
-        """List up to `limit` images, newest first."""
+    def list_newest(self, limit: int, view: View = "all", including: str | None = None) -> list[GalleryImage]:
+        """List up to `limit` images, newest first. The one with the id `including` need not fit the view."""
         with self._database.transaction() as connection:
             rows = connection.execute(
-                f"SELECT {COLUMNS} FROM images WHERE favorite >= ? ORDER BY drawn_at DESC, id LIMIT ?",
-                (int(favorites_only), limit),
+                f"SELECT {COLUMNS} FROM images WHERE {CONDITIONS[view]} OR id = ? ORDER BY drawn_at DESC, id LIMIT ?",
+                (including, limit),
             ).fetchall()
         return [_parse_row(row) for row in rows]
 
-    def open(self, image_id: str) -> tuple[GalleryImage, bytes]:
-        """Load an image at full size.
-
-        Returns:
-            Its metadata and PNG bytes.
-
-        Raises:
-            ConfigError: the image was deleted.
-        """
+    def read_png(self, image_id: str) -> bytes:
+        """Load an image at full size. Raises ConfigError if it is gone."""
         with self._database.transaction() as connection:
-            row = connection.execute(f"SELECT png, {COLUMNS} FROM images WHERE id = ?", (image_id,)).fetchone()
+            row = connection.execute("SELECT png FROM images WHERE id = ?", (image_id,)).fetchone()
         if row is None:
-            raise ConfigError("this image was deleted; choose another one")
-        return _parse_row(row[1:]), row[0]
+            raise ConfigError("this image is no longer in the gallery; choose another one")
+        return bytes(row[0])
 
-    def toggle_favorite(self, image_id: str | None) -> None:
-        """Toggle whether `image_id` is a favorite. Favorites are never deleted automatically."""
+    def set_favorite(self, image_id: str, favorite: bool) -> None:
+        """Make an image a favorite, which is never deleted automatically, or an ordinary image again."""
+        if favorite:
+            self.restore(image_id)
         with self._database.transaction() as connection:
-            connection.execute("UPDATE images SET favorite = NOT favorite WHERE id = ?", (image_id,))
+            connection.execute("UPDATE images SET favorite = ? WHERE id = ?", (favorite, image_id))
 
-    def delete(self, image_id: str | None) -> None:
-        """Delete the image `image_id`, if it exists."""
+    def delete(self, image_id: str) -> None:
+        """Move an image to the deleted ones, from where `restore` brings it back for `RESTORE_DAYS`."""
         with self._database.transaction() as connection:
-            connection.execute("DELETE FROM images WHERE id = ?", (image_id,))
+            connection.execute("REPLACE INTO deleted SELECT id, ? FROM images WHERE id = ?", (time.time(), image_id))
+
+    def restore(self, image_id: str) -> None:
+        """Undo `delete`."""
+        with self._database.transaction() as connection:
+            connection.execute("DELETE FROM deleted WHERE id = ?", (image_id,))
+
+    def uses_lora(self, weights_hash: str) -> bool:
+        """Return whether the record of any image names the LoRA with this hash."""
+        with self._database.transaction() as connection:
+            row = connection.execute("SELECT 1 FROM images WHERE instr(query, ?)", (weights_hash,)).fetchone()
+        return row is not None
+
+    def add_links(self, records: Iterable[ImageRecord], model: ModelConfig) -> None:
+        """Remember that the app has generated these records, and with which model. Links outlast their images."""
+        rows = [(_hash_link(record), model.model_dump_json(exclude_defaults=True)) for record in records]
+        with self._database.transaction() as connection:
+            connection.executemany("REPLACE INTO links VALUES (?, ?)", rows)
+
+    def find_model(self, record: ImageRecord) -> ModelConfig | None:
+        """Return the model with which the app has generated a record, or None if it never has."""
+        with self._database.transaction() as connection:
+            row = connection.execute("SELECT model FROM links WHERE hash = ?", (_hash_link(record),)).fetchone()
+        return validate_settings(ModelConfig, json.loads(row[0]), where="the model of this link") if row else None
+
+
+def _hash_link(record: ImageRecord) -> str:
+    return hashlib.sha256(record.to_query().encode()).hexdigest()[:32]
 
 
 def _parse_row(row: Sequence[Any]) -> GalleryImage:
-    image_id, favorite, prompt, seed, model, query, scores, thumbnail = row
+    image_id, favorite, is_deleted, prompt, label, query, scores, thumbnail = row
     return GalleryImage(
         id=image_id,
         favorite=bool(favorite),
+        is_deleted=bool(is_deleted),
         prompt=prompt,
-        seed=seed,
-        model=model,
+        label=label,
         query=query,
         scores=json.loads(scores),
         thumbnail=thumbnail,

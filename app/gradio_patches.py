@@ -15,11 +15,12 @@ from gradio.state_holder import SessionState
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
-from raftdiff.app.tabs.widgets import Value, format_error
+from raftdiff.app.tabs.widgets import Value
 from raftdiff.core.errors import ConfigError, RaftdiffError
 from raftdiff.data.rows import is_valid_text
 
-from .security import DOWNLOAD, SecurityMiddleware
+from .messages import format_error
+from .security import SecurityMiddleware
 
 
 class Page(gr.Blocks):
@@ -63,9 +64,9 @@ def _validate_input(component: Block, value: Value) -> Value:
     """Reject invalid values that Gradio lets through, and replace None by "" in text boxes and dropdowns."""
     if isinstance(component, gr.Checkbox) and not isinstance(value, bool):
         raise TypeError
-    if isinstance(component, (gr.Dropdown, gr.BrowserState)) and not isinstance(value, str | None):
+    if isinstance(component, gr.Dropdown) and not isinstance(value, str | None):
         raise TypeError
-    is_text = isinstance(component, (gr.Textbox, gr.Dropdown, gr.BrowserState))
+    is_text = isinstance(component, (gr.Textbox, gr.Dropdown))
     if is_text and value and not is_valid_text(value):
         raise gr.Error("a text has a NUL character or half of a surrogate pair; type it again")
     return "" if value is None and is_text else value
@@ -79,15 +80,15 @@ async def _handle_invalid_request(request: Request, error: Exception) -> PlainTe
     return PlainTextResponse("this request cannot be read", 422)
 
 
-def add_download_route(app: App, endpoint: Callable[..., Response]) -> None:
-    """Serve `DOWNLOAD` to clients that have Gradio's login cookie, or to all if the app has no login."""
+def add_download_route(app: App, path: str, endpoint: Callable[..., Response]) -> None:
+    """Serve a path to clients that have Gradio's login cookie, or to all if the app has no login."""
 
     def check_login(request: Request) -> None:
         tokens = [request.cookies.get(f"{name}-{app.cookie_id}") for name in ("access-token", "access-token-unsecure")]
         if app.auth is not None and not any(token in app.tokens for token in tokens):
             raise HTTPException(401, "log in first")
 
-    app.add_api_route(DOWNLOAD, endpoint, dependencies=[Depends(check_login)])
+    app.add_api_route(path, endpoint, dependencies=[Depends(check_login)])
 
 
 def harden_routes(app: FastAPI) -> None:

@@ -11,9 +11,10 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.reporting.previews import thin_rounds
 from raftdiff.workflows.runs import resolve_run_folder
 
-from .comparison import ComparisonSettings, make_progress_callback, parse_integers
+from .comparison import make_progress_callback
 from .device import StatusFn, ignore_status
 from .models import GeneratedImage, ModelManager
+from .settings import ComparisonSettings, escape_prompt, parse_integers
 
 NONE = "(none)"
 SEED = "seed"
@@ -67,7 +68,7 @@ def plan_grid(models: ModelManager, settings: ComparisonSettings, x: Axis, y: Ax
     if len(x_values) * len(y_values) > MAX_CELLS:
         raise ConfigError(f"too many images ({len(x_values)} x {len(y_values)}, at most {MAX_CELLS}); use fewer values")
 
-    prompt = settings.prepare_prompt(settings.prompts[0], models, settings.loras[:1])
+    prompt = escape_prompt(settings.apply_triggers(settings.plain_prompts[0], models, settings.loras[:1]))
     grid: Grid = {}
     for y_value in y_values:
         cells = {}
@@ -86,15 +87,14 @@ def _build_cell(
         "trigger": settings.trigger,
         "prompts": [prompt],
         "seeds": [values[SEED]],
-        "mix": {lora: values.get(WEIGHT, settings.strengths.get(lora, 1.0))} if lora else {},
     }
+    if lora is not None:
+        strength = values.get(WEIGHT, settings.strengths.get(lora, 1.0))
+        if (round := values.get(ROUND)) is not None:
+            lora = models.get_round_lora(lora, int(round))
+        fields |= {"loras": [lora], "strengths": {} if strength == 1 else {lora: strength}}
     fields |= {name: values[axis] for name, axis in (("steps", STEPS), ("guidance", GUIDANCE)) if axis in values}
-    cell = validate_settings(ComparisonSettings, fields, where="grid")
-    round = values.get(ROUND)
-    if lora is None or round is None:
-        return cell
-    round_lora = models.get_round_lora(lora, int(round))
-    return cell.model_copy(update={"mix": {round_lora: cell.mix[lora]}})
+    return validate_settings(ComparisonSettings, fields, where="grid")
 
 
 def generate_grid(
@@ -122,7 +122,8 @@ def generate_grid(
             for column, cell in cells.items():
                 progress = make_progress_callback(on_status, f"image {index + 1} of {num_cells}", index, num_cells)
                 variant = cell.variants[-1]  # the scaled LoRA, or the base model if there is none
-                [image] = models.generate(variant, cell.prompts[0], cell.seeds, cell.image_settings, progress=progress)
+                [prompt] = cell.plain_prompts
+                [image] = models.generate(variant, prompt, cell.seeds, cell.image_settings, progress=progress)
                 images[column] = image
                 index += 1
         rows[row] = images

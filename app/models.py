@@ -7,7 +7,7 @@ import io
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -29,13 +29,15 @@ from raftdiff.pipelines.diffusion.introspection import check_pipeline, get_size_
 from raftdiff.pipelines.diffusion.label_pipelines import add_prompt_interface, is_unconditional
 from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.pipelines.diffusion.sampler import DiffusionSampler
-from raftdiff.pipelines.lora.apply import attach_lora
-from raftdiff.pipelines.lora.files import list_weight_files
-from raftdiff.pipelines.lora.hashing import base_differs, hash_base_weights
+from raftdiff.pipelines.lora.apply import AttachedLokr, attach_lora
+from raftdiff.pipelines.lora.files import find_lora_file, list_weight_files, read_tensors
+from raftdiff.pipelines.lora.hashing import base_differs, hash_base_weights, hash_lora_weights
+from raftdiff.pipelines.lora.lokr import is_lokr, read_lokr
 from raftdiff.pipelines.lora.lora import inject_frozen_lora, list_adapters
 from raftdiff.pipelines.lora.names import MAGNITUDE
 from raftdiff.pipelines.lora.read import read_lora
 from raftdiff.pipelines.pipeline_utils import get_denoiser
+from raftdiff.reporting.usage import get_public_name
 from raftdiff.reward_models.outputs import to_pil
 from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.devices.memory import list_modules
@@ -154,7 +156,11 @@ class ModelManager:
         self.guidance = GuidanceArgument(self.pipeline)
         self.size_multiple = get_size_multiple(self.pipeline, self.denoiser)
         self.fingerprint = hash_base_weights(self.denoiser)
+        self.name = get_public_name(model.path)
+        self.id = f"{self.name}@{self._hash_pipeline()}"
+        """Its name, and a hash that changes with the images of the base model."""
         self._batch_size = batch_size
+        self._lora_hashes: dict[tuple[Path, int], str] = {}
         self._adapters: dict[tuple[Path, int], str] = {}
         self._hashes: dict[tuple, str] = {}
         self._dora_strengths: dict[str, float] = {}  # that each DoRA is loaded with
@@ -209,13 +215,31 @@ class ModelManager:
             self._hashes[key] = digest.hexdigest()[:8]
         return f"{variant.name}@{self._hashes[key]}"
 
+    def _hash_pipeline(self) -> str:
+        weights = sorted(hash_base_weights(module) for module in list_modules(self.pipeline))
+        scheduler = type(getattr(self.pipeline, "scheduler", None)).__name__
+        state = (weights, scheduler, self.model.negative_prompt, sorted(self.model.call_kwargs.items()))
+        return hashlib.sha256(repr(state).encode()).hexdigest()[:8]
+
+    def hash_lora(self, path: Path) -> str:
+        """Hash a LoRA's tensors, which a run's export shares with its round. Raises WeightsError if it has none."""
+        key = (path, get_mtime(path))
+        if key not in self._lora_hashes:
+            tensors = read_tensors(find_lora_file(path))
+            self._lora_hashes[key] = hash_lora_weights({name: tensor.flatten() for name, tensor in tensors.items()})
+        return self._lora_hashes[key]
+
+    def get_lora(self, name: str) -> LoraFile:
+        """Return a registered LoRA, or one of `get_round_lora`."""
+        return self.loras.get(name) or self._round_loras[name]
+
     def find_lora_name(self, path: Path | str) -> str | None:
         """Return the name under which the LoRA at `path` is registered, or None."""
         return next((name for name, lora in self.loras.items() if lora.path.resolve() == Path(path).resolve()), None)
 
     def _get_version(self, name: str) -> tuple[Path, int]:
         """Return the path of a LoRA and its modification time, because a resumed run replaces its LoRA."""
-        lora = self.loras.get(name) or self._round_loras[name]
+        lora = self.get_lora(name)
         return lora.path, get_mtime(lora.path)
 
     def _get_cache_key(self, variant: ModelVariant) -> tuple:
@@ -266,11 +290,9 @@ class ModelManager:
         Raises:
             RaftdiffError: the LoRA belongs to no run, or the run has no LoRA of this round.
         """
-        lora = self.loras[name]
+        path = SavedRun(config=resolve_run_config(self.loras[name].path), round=round).find_lora()
         round_name = f"{name} round {round}"
-        if round_name not in self._round_loras:
-            path = SavedRun(config=resolve_run_config(lora.path), round=round).find_lora()
-            self._round_loras[round_name] = LoraFile(name=round_name, path=path)
+        self._round_loras[round_name] = LoraFile(name=round_name, path=path)
         return round_name
 
     def add_reward(self, reward: Reward) -> None:
@@ -387,18 +409,28 @@ class ModelManager:
 
     @contextmanager
     def _use_loras(self, variant: ModelVariant) -> Iterator[None]:
-        """Context manager that activates the variant's LoRAs with their scales."""
-        active = dict(self._load_adapter(name, weight) for name, weight in variant.weights if weight)
+        """Context manager that activates the variant's LoRAs and LoKrs with their scales."""
+        active: dict[str, float] = {}
+        lokr_updates = []
+        for name, weight in variant.weights:
+            if not weight:
+                continue
+            if lokr := next(filter(is_lokr, list_weight_files(self.get_lora(name).path)), None):
+                lokr_updates.append(read_lokr(lokr, self.pipeline, weight))
+            else:
+                adapter, scale = self._load_adapter(name, weight)
+                active[adapter] = scale
         modules = [module for module in list_modules(self.pipeline) if list_adapters(module)]
         for module in modules:  # diffusers' own methods skip some text encoders
             set_adapter_layers(module, enabled=bool(active))
             if active:
                 set_weights_and_activate_adapters(module, list(active), list(active.values()))
-        try:
-            yield
-        finally:
+        with ExitStack() as stack:
             for module in modules:
-                set_adapter_layers(module, enabled=False)
+                stack.callback(set_adapter_layers, module, enabled=False)
+            for updates in lokr_updates:
+                stack.callback(AttachedLokr(self.pipeline, updates).remove)
+            yield
 
     def _load_adapter(self, name: str, weight: float) -> tuple[str, float]:
         """Return the name of a LoRA's adapter in the pipeline, and its scale in peft. It is loaded on first use."""

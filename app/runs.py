@@ -16,8 +16,9 @@ from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.core.suggestions import suggest_name
 from raftdiff.core.types import RoundReport
 from raftdiff.reporting.result import Result
+from raftdiff.reporting.sidecars import list_sidecars
 from raftdiff.storage.lock import is_locked
-from raftdiff.storage.metrics import read_metrics
+from raftdiff.storage.metrics import find_comfyui_lora, read_metrics
 from raftdiff.workflows.saved_run import SavedRun
 
 T = TypeVar("T")
@@ -54,8 +55,8 @@ class RunIndex:
 
     def get_preview_version(self, name: str) -> int:
         """Return a number that changes with the preview image of a run, or 0 if it has none."""
-        path = self.folder / name
-        return get_mtime(path / f"{path.name}.png")
+        preview = find_sidecars(self.folder / name).get(".png")
+        return get_mtime(preview) if preview else 0
 
     def iter_readable(self, warnings: list[str]) -> Iterator[RunFolder]:
         """Open all runs, the newest first. For one that cannot be read, append a message to `warnings` instead."""
@@ -64,6 +65,12 @@ class RunIndex:
                 yield RunFolder(self.folder / name, name)
             except RaftdiffError as error:
                 warnings.append(f"Cannot read the run {name}: {error}")
+
+
+def find_sidecars(run_folder: Path) -> dict[str, Path]:
+    """Return the preview and the triggers of the LoRA that a run has exported, by their suffixes."""
+    lora = find_comfyui_lora(run_folder)
+    return {path.suffix: path for path in list_sidecars(lora)} if lora else {}
 
 
 def get_by_name(noun: str, name: str, choices: Mapping[str, T]) -> T:

@@ -24,10 +24,10 @@ from raftdiff.pipelines.lora.files import find_lora_file, name_lora
 from raftdiff.workflows.runs import resolve_run_folder
 from raftdiff.workflows.saved_run import SavedRun, open_run
 
-from .comparison import MIX, ComparisonSettings, get_image_settings
 from .models import BASE, ImageSettings, LoraFile
 from .runs import RunFolder, RunIndex
 from .security import LOOPBACK
+from .settings import MIX, ComparisonSettings, escape_prompt, get_image_settings
 
 DEFAULT_MODEL = "shapes"
 DEFAULT_PROMPTS = "packaged:train"  # for the arena
@@ -133,7 +133,7 @@ def load_app_state(
 
     sampling_source = next((source for source in (*run_configs, template, *task_configs) if source), None)
     defaults = ComparisonSettings(
-        prompts=(prompts[0].text[:1000],),
+        prompts=(escape_prompt(prompts[0].text)[:1000],),
         seeds=(0, 1),
         loras=tuple(lora.name for lora in loras[:3]),
         **asdict(get_image_settings(sampling_source) if sampling_source else ImageSettings()),
@@ -145,7 +145,7 @@ def load_app_state(
         prompts=prompts,
         defaults=defaults,
         penalties=_list_penalties(config.rewards, task_configs),
-        runs=[SavedRun(config=run) for run in run_configs if _is_same_path(run.model.path, model.path)],
+        runs=[SavedRun(config=run) for run in run_configs if is_same_path(run.model.path, model.path)],
         warnings=warnings,
     )
 
@@ -172,7 +172,7 @@ def _list_penalties(requested: Sequence[RewardConfig], run_configs: Sequence[Run
 def _choose_model(path: str | None, runs: Sequence[RunFolder]) -> ModelConfig:
     """Return the model settings of the first run or preset that uses `path`. None matches any run."""
     for run in runs:
-        if path is None or _is_same_path(run.config.model.path, path):
+        if path is None or is_same_path(run.config.model.path, path):
             with open_run(run.config) as saved:
                 return saved.config.model
     path = path or DEFAULT_MODEL
@@ -197,7 +197,7 @@ def _find_lora(path: Path, round: int | None) -> tuple[LoraFile, RunFolder | Non
     return LoraFile(name=name_lora(folder), path=folder), None
 
 
-def _is_same_path(first: str, second: str) -> bool:
+def is_same_path(first: str, second: str) -> bool:
     """Return whether two Hub ids or local paths name the same model."""
     return Path(expanduser(first)).resolve() == Path(expanduser(second)).resolve()
 
@@ -215,7 +215,7 @@ def deduplicate_name(file: LoraFile, taken: Collection[str]) -> LoraFile:
 def is_same_model(first: ModelConfig, second: ModelConfig) -> bool:
     """Return whether two models have the same weights, including the VAE, LoRAs and textual inversions."""
     # The paths are compared separately, because different strings can name the same folder.
-    return first.base == second.base.model_copy(update={"path": first.path}) and _is_same_path(first.path, second.path)
+    return first.base == second.base.model_copy(update={"path": first.path}) and is_same_path(first.path, second.path)
 
 
 def _choose_prompts(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from threading import RLock
@@ -12,21 +11,17 @@ import gradio as gr
 from accelerate.utils.memory import clear_device_cache
 
 from raftdiff.app.arena.arena import Arena
-from raftdiff.app.arena.votes import VoteStore
 from raftdiff.app.training.queue import TrainingQueue, list_training_devices
-from raftdiff.app.training.templates import get_goal
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, WeightsError
-from raftdiff.core.layout import RunPaths
-from raftdiff.workflows.runs import resolve_run_folder
+from raftdiff.reporting.usage import get_public_name
 from raftdiff.workflows.saved_run import open_run
 
 from .device import DeviceQueue
-from .models import BASE, LoraFile, ModelManager
+from .lora_uploads import LoraUploads
+from .models import LoraFile, ModelManager
 from .runs import RunFolder, RunIndex
 from .state import AppConfig, deduplicate_name, is_same_model, load_app_state
-
-VOTES_FILE = "votes.sqlite"
 
 
 class DeviceBusyError(ConfigError):
@@ -34,7 +29,7 @@ class DeviceBusyError(ConfigError):
 
 
 class Workspace:
-    """The runs, and the selected base model with its LoRAs and votes. All browsers share the selection.
+    """The runs, and the selected base model with its LoRAs. All browsers share the selection.
 
     The model of `config` is loaded immediately, unless a run needs its GPU. One that is selected later replaces it
     when images are needed.
@@ -50,18 +45,22 @@ class Workspace:
         self.config = config
         self.device = device
         self.runs = RunIndex(config.runs)
+        self.uploads = LoraUploads(config.runs)
         self.queue = TrainingQueue(config.runs, list_training_devices(device))
         self.device_queue = DeviceQueue()
-        self._lock = RLock()
+        self.lock = RLock()
+        """Hold it to keep other requests from changing the model."""
         self._template: RunConfig | None = None  # has the selected model, unless that is the one of `config`
         self._added_loras: list[LoraFile] = []
-        self.vote_on(None)
+        self.has_chosen_model = bool(config.base or config.loras)
+        self.arenas: dict[str, Arena] = {}
+        """By the id of their project. They hold the model, so `unload` drops them."""
         self.warnings: list[str] = []
-        self._arena: Arena | None = None
+        self._models: ModelManager | None = None
         if self._is_gpu_reserved():
             self.model = load_app_state(config, self.runs).model
         else:
-            self._arena = self._load_arena()
+            self._models = self._load_models()
         self._first_model = self.model
 
     def list_run_names(self) -> list[str]:
@@ -75,60 +74,49 @@ class Workspace:
             return
         if not self.config.can_train:
             raise ConfigError(f"this app only loads {self.model.path}; restart it with another --base")
-        with self._lock, open_run(config) as saved:
+        with self.lock, open_run(config) as saved:
             self.unload()
             self.model = saved.config.model
             self._template = None if is_same_model(self.model, self._first_model) else saved.config
             self._added_loras = []
-            self.vote_on(None)
+            self.has_chosen_model = True
 
-    def vote_on(self, run: str | None, prompts: Sequence[str] = (), name: str = "votes") -> None:
-        """Choose what the arena shows after the next `refresh`.
-
-        Args:
-            run: the name of a run on votes, `BASE`, or None for the newest such run.
-            prompts: the prompts. Defaults to those of the run, or of the model.
-            name: that of the first LoRA from the votes.
-        """
-        self._vote_run = run
-        self._vote_prompts = list(prompts)
-        self.vote_name = name
-
-    def load(self) -> Arena:
-        """Return the arena of the selected model, which is loaded if needed. Callers must not keep it.
+    def load(self) -> ModelManager:
+        """Return the selected model, which is loaded if needed. Callers must not keep it.
 
         Raises:
             DeviceBusyError: the model is not loaded, and a run needs its GPU.
         """
-        with self._lock:
-            return self._arena or self.refresh()
+        with self.lock:
+            return self._models or self.refresh()
 
-    def refresh(self) -> Arena:
-        """Like `load`, but also add the LoRAs of runs that have finished since, and apply `vote_on`."""
-        with self._lock:
-            if self._arena is None:
+    def refresh(self) -> ModelManager:
+        """Like `load`, but also add the LoRAs of runs that have finished since."""
+        with self.lock:
+            if self._models is None:
                 if self._is_gpu_reserved():
                     raise DeviceBusyError("The GPU is training. Come back when the run ends, or stop it in My LoRAs.")
-                gr.Progress()(0.0, desc=f"Loading {self.model.path}")
+                gr.Progress()(0.0, desc=f"Loading {get_public_name(self.model.path)}")
                 gc.collect()  # a canceled request may have held the previous model during `unload`
-                self._arena = self._load_arena()
-            models = self._arena.models
-            runs = [run for run in self.runs.iter_readable([]) if is_same_model(run.config.model, self.model)]
-            for run in runs:
-                if run.lora and not models.find_lora_name(run.lora):
+                self._models = self._load_models()
+            models = self._models
+            for run in self.list_finished_runs():
+                if not models.find_lora_name(run.paths.lora):
                     with suppress(WeightsError):  # one corrupt file must not hide the others
-                        models.add_lora(deduplicate_name(LoraFile(name=run.name, path=run.lora), models.loras))
-            vote_runs = [run for run in runs if run.lora and get_goal(run.config) == "votes"]
-            chosen = next((run for run in vote_runs if self._vote_run in (None, run.name)), None)
-            self._arena = self._update_arena(self._arena, chosen)
-            return self._arena
+                        models.add_lora(deduplicate_name(LoraFile(name=run.name, path=run.paths.lora), models.loras))
+            return models
+
+    def list_finished_runs(self) -> list[RunFolder]:
+        """List the runs that have a LoRA for the selected model, the newest first."""
+        return [run for run in self.runs.iter_readable([]) if run.lora and is_same_model(run.config.model, self.model)]
 
     def unload(self) -> None:
         """Cancel the requests for images, and free the memory of the model and its rewards."""
-        with self._lock:
+        with self.lock:
             self.device_queue.close()
             self.device_queue = DeviceQueue()
-            self._arena = None
+            self._models = None
+            self.arenas = {}
             self.warnings = []
             clear_device_cache(garbage_collection=True)
 
@@ -145,22 +133,25 @@ class Workspace:
         return len(devices) >= len(self.queue.devices) or self.queue.devices[-1] in devices
 
     def add_upload(self, path: Path) -> str:
-        """Register a LoRA file for the selected model, and return its name. See `ModelManager.add_lora`."""
-        return self._add_lora(LoraFile(name=path.stem, path=path))
+        """Keep a LoRA file, register it for the selected model, and return its name. See `ModelManager.add_lora`."""
+        kept = self.uploads.keep(path, self.load().hash_lora(path))
+        return self._add_lora(LoraFile(name=kept.stem, path=kept))
 
     def add_round(self, run: RunFolder, round: int) -> str:
         """Register the LoRA of a round for the selected model, and return its name. See `RunFolder.find_round_lora`."""
         name, path = run.find_round_lora(round)
-        return self.load().models.find_lora_name(path) or self._add_lora(LoraFile(name=name, path=path))
+        return self._add_lora(LoraFile(name=name, path=path))
 
     def _add_lora(self, file: LoraFile) -> str:
-        models = self.load().models
+        models = self.load()
+        if name := models.find_lora_name(file.path):
+            return name
         lora = deduplicate_name(file, models.loras)
         models.add_lora(lora)
         self._added_loras.append(lora)
         return lora.name
 
-    def _load_arena(self) -> Arena:
+    def _load_models(self) -> ModelManager:
         state = load_app_state(self.config, self.runs, self.device, self._template)
         loras = [*state.loras, *self._added_loras]
         models = ModelManager(
@@ -176,24 +167,5 @@ class Workspace:
         self.has_guidance = models.guidance.exists
         self.defaults = state.defaults
         self.warnings = [*state.warnings, *models.find_mismatched_loras(), *models.find_mismatched_runs(state.runs)]
-        self._model_prompts = [prompt.text for prompt in state.prompts]
-        votes = VoteStore(self.runs.folder / VOTES_FILE, state.model.path)
-        return Arena(models, votes, state.prompts, state.defaults.image_settings)
-
-    def _update_arena(self, arena: Arena, run: RunFolder | None) -> Arena:
-        """Return an arena for the LoRA of a run, or for the base model. It is `arena` itself if that fits."""
-        models = arena.models
-        current = predecessor = BASE
-        texts = self._vote_prompts or self._model_prompts
-        if run:
-            current = models.find_lora_name(run.paths.lora) or BASE
-            if init_from := run.given_config.adapter.init_from:
-                predecessor = models.find_lora_name(RunPaths(resolve_run_folder(init_from)).lora) or BASE
-            sources = (run.config.prompts.source, run.config.evaluation.prompts)
-            run_texts = [text for source in sources if isinstance(source, list) for text in source]
-            if not self.config.prompts and not set(run_texts) <= set(texts):
-                texts = run_texts
-        if current == arena.current_model.name and set(texts) == set(arena.prompts):
-            return arena
-        prompts = [models.build_prompt(text) for text in texts]
-        return Arena(models, arena.votes, prompts, arena.settings, current_model=current, predecessor=predecessor)
+        self.prompts = [prompt.text for prompt in state.prompts]
+        return models

@@ -86,6 +86,11 @@ class Arena:
         min_prompts = min(MIN_COUNT, len(self.comparison_prompts))
         return tally.votes < NUM_BLIND_VOTES or tally.prompts < min_prompts
 
+    @property
+    def needs_blind_votes(self) -> bool:
+        """Whether the blind test is under way, or so nearly decided that it continues."""
+        return self.is_blind_test or (self.count_missing_votes() or math.inf) <= NUM_BLIND_VOTES
+
     def count_missing_votes(self) -> int | None:
         """Estimate the votes that an open blind test lacks. None if there is none, or no decision is in sight."""
         if self.current_model.name == BASE:
@@ -116,12 +121,12 @@ class Arena:
 
         Args:
             rater: the rater's name. Named raters sometimes get a pair that others have voted on, to measure
-                inter-rater agreement.
+                inter-rater agreement. A blind test needs new pairs instead.
 
         Returns:
             A shared or prefetched pair, or None if none is available.
         """
-        if rater and self._rng.random() < SHARED_PAIR_PROBABILITY:
+        if rater and self._rng.random() < SHARED_PAIR_PROBABILITY and not self.needs_blind_votes:
             pair = self.votes.next_unrated_pair(rater)
             if pair is not None:
                 return pair
@@ -149,12 +154,7 @@ class Arena:
             RaftdiffError: see `generate_comparison`.
         """
         seeds = [self._rng.randrange(2**31) for _ in range(2)]
-        is_nearly_decided = (self.count_missing_votes() or math.inf) <= NUM_BLIND_VOTES
-        if (
-            self.is_blind_test
-            or is_nearly_decided
-            or (self.models.loras and self._rng.random() < TWO_MODEL_PROBABILITY)
-        ):
+        if self.needs_blind_votes or (self.models.loras and self._rng.random() < TWO_MODEL_PROBABILITY):
             prompt = next(self._comparison_order)
             tasks = [(model, seeds[:1]) for model in self._choose_models()]
         else:

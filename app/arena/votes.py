@@ -18,8 +18,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from raftdiff.core.errors import DataError, RaftdiffError
-from raftdiff.storage.database import Database
-from raftdiff.storage.files import write_file
+
+from .database import open_database
 
 Choice = Literal["left", "right", "tie", "bad"]
 CHOICES: tuple[Choice, ...] = get_args(Choice)
@@ -28,19 +28,6 @@ MAX_OPEN_PAIRS = 500  # pairs to keep without a vote; older ones are deleted
 
 UNKNOWN_PAIR_MESSAGE = "this pair is unknown or has expired; vote on the next one"
 
-VOTES_FORMAT = 1  # raise it with any change of the tables, and migrate the earlier ones
-SCHEMA = """
-CREATE TABLE IF NOT EXISTS pairs (
-    token TEXT PRIMARY KEY, issued REAL NOT NULL, base TEXT NOT NULL, prompt TEXT NOT NULL, settings TEXT NOT NULL,
-    left_model TEXT NOT NULL, left_seed INTEGER NOT NULL, left_scores TEXT NOT NULL, left_png BLOB NOT NULL,
-    right_model TEXT NOT NULL, right_seed INTEGER NOT NULL, right_scores TEXT NOT NULL, right_png BLOB NOT NULL
-);
-CREATE TABLE IF NOT EXISTS votes (
-    token TEXT NOT NULL REFERENCES pairs (token), rater TEXT NOT NULL,
-    choice TEXT NOT NULL CHECK (choice IN ('left', 'right', 'tie', 'bad')), cast_at REAL NOT NULL,
-    PRIMARY KEY (token, rater)
-);
-"""
 PAIR_QUERY = "SELECT prompt, left_model, right_model, left_scores, right_scores FROM pairs WHERE token = ?"
 EXPORT_SCHEMA = pa.schema(
     {
@@ -102,21 +89,21 @@ class Vote:
 
 
 class VoteStore:
-    """The pairs and votes of one base model and its LoRAs.
+    """The pairs and votes of one project.
 
     Args:
         path: the SQLite file. It is created if it does not exist.
-        base: the path or Hub id of the base model. Pairs of other base models in the same file are ignored.
+        project: the id of the project. Pairs of other projects in the same file are ignored.
 
     Raises:
         StorageError: the file cannot be opened or created.
     """
 
-    def __init__(self, path: Path, base: str):
+    def __init__(self, path: Path, project: str):
         self.path = path
-        self.base = base
-        self._database = Database(path, SCHEMA, "votes", format_number=VOTES_FORMAT)
-        self._cache: dict[tuple[str, str, str], Vote | None] = {}  # None for votes on other base models
+        self.project = project
+        self._database = open_database(path)
+        self._cache: dict[tuple[str, str, str], Vote | None] = {}  # None for votes on other projects
 
     def issue(self, prompt: str, left: PairSide, right: PairSide, settings: Mapping[str, object]) -> Pair:
         """Store a pair for voting, and delete the oldest pairs without a vote beyond `MAX_OPEN_PAIRS`.
@@ -131,8 +118,8 @@ class VoteStore:
             The pair, with an unguessable token.
         """
         pair = Pair(token=secrets.token_urlsafe(18), prompt=prompt, left=left, right=right)
-        row: dict[str, object] = {"token": pair.token, "issued": time.time(), "base": self.base, "prompt": prompt}
-        row["settings"] = json.dumps(dict(settings))
+        row: dict[str, object] = {"token": pair.token, "issued": time.time(), "project": self.project}
+        row |= {"prompt": prompt, "settings": json.dumps(dict(settings))}
         row |= _serialize_side(left, "left") | _serialize_side(right, "right")
         with self._database.transaction() as connection:
             connection.execute(
@@ -152,9 +139,9 @@ class VoteStore:
         """
         with self._database.transaction() as connection:
             row = connection.execute(
-                "SELECT token FROM pairs JOIN votes USING (token) WHERE base = ? GROUP BY token "
+                "SELECT token FROM pairs JOIN votes USING (token) WHERE project = ? GROUP BY token "
                 "HAVING sum(rater = ?) = 0 ORDER BY count(*), issued DESC LIMIT 1",
-                (self.base, rater),
+                (self.project, rater),
             ).fetchone()
         return self.find_open_pair(row["token"], rater) if row else None
 
@@ -163,25 +150,39 @@ class VoteStore:
         with self._database.transaction() as connection:
             row = connection.execute(
                 "SELECT * FROM pairs "
-                "WHERE token = ? AND base = ? AND token NOT IN (SELECT token FROM votes WHERE rater = ?)",
-                (token, self.base, rater),
+                "WHERE token = ? AND project = ? AND token NOT IN (SELECT token FROM votes WHERE rater = ?)",
+                (token, self.project, rater),
             ).fetchone()
         if row is None:
             return None
         return Pair(token=token, prompt=row["prompt"], left=_parse_side(row, "left"), right=_parse_side(row, "right"))
 
-    def undo(self, token: str, rater: str = "") -> None:
-        """Delete a rater's vote on a pair, if there is one."""
+    def find_last_vote(self, browser: str) -> Vote | None:
+        """Return the last vote that was cast in a browser, under any name."""
         with self._database.transaction() as connection:
-            connection.execute("DELETE FROM votes WHERE token = ? AND rater = ?", (token, rater))
+            row = connection.execute(
+                "SELECT token, rater, choice FROM votes CROSS JOIN pairs USING (token) "
+                "WHERE browser = ? AND project = ? ORDER BY votes.rowid DESC LIMIT 1",
+                (browser, self.project),
+            ).fetchone()
+            if row is None:
+                return None
+            pair = connection.execute(PAIR_QUERY, (row["token"],)).fetchone()
+        return _parse_vote(pair, row["choice"], row["token"], row["rater"])
 
-    def record(self, token: str, choice: str, rater: str = "") -> Vote:
+    def delete(self, vote: Vote) -> None:
+        """Delete a vote. Its pair is then open to its rater again."""
+        with self._database.transaction() as connection:
+            connection.execute("DELETE FROM votes WHERE token = ? AND rater = ?", (vote.token, vote.rater))
+
+    def record(self, token: str, choice: str, rater: str = "", browser: str | None = None) -> Vote:
         """Store a vote. Repeating the same vote has no effect.
 
         Args:
             token: the token of the pair.
             choice: one of `CHOICES`.
             rater: the rater's name, or empty for an anonymous vote.
+            browser: the id of the browser, which can undo the vote.
 
         Returns:
             The vote, which reveals the models and scores.
@@ -198,7 +199,8 @@ class VoteStore:
             row = connection.execute(PAIR_QUERY, (token,)).fetchone()
             if row is None:
                 raise InvalidVoteError(UNKNOWN_PAIR_MESSAGE)
-            connection.execute("INSERT OR IGNORE INTO votes VALUES (?, ?, ?, ?)", (token, rater, choice, time.time()))
+            values = (token, rater, choice, time.time(), browser)
+            connection.execute("INSERT OR IGNORE INTO votes VALUES (?, ?, ?, ?, ?)", values)
             (stored_choice,) = connection.execute(
                 "SELECT choice FROM votes WHERE token = ? AND rater = ?", (token, rater)
             ).fetchone()
@@ -212,17 +214,14 @@ class VoteStore:
             votes = connection.execute("SELECT choice, token, rater FROM votes ORDER BY rowid")
             keys = [(vote["choice"], vote["token"], vote["rater"]) for vote in votes]
             for choice, token, rater in set(keys) - self._cache.keys():
-                row = connection.execute(f"{PAIR_QUERY} AND base = ?", (token, self.base)).fetchone()
+                row = connection.execute(f"{PAIR_QUERY} AND project = ?", (token, self.project)).fetchone()
                 self._cache[choice, token, rater] = _parse_vote(row, choice, token, rater) if row else None
         return [vote for key in keys if (vote := self._cache[key])]
 
-    def export(self, path: Path) -> int:
-        """Export the votes as a preference dataset, with the columns of Pick-a-Pic.
+    def export(self) -> bytes:
+        """Return the votes as a preference dataset: a Parquet file with the columns of Pick-a-Pic.
 
         Images are PNG, and `label_0` is 0.5 for "tie" and "both bad".
-
-        Returns:
-            The number of votes with a winner.
 
         Raises:
             DataError: no vote has a winner.
@@ -233,8 +232,8 @@ class VoteStore:
             rows = connection.execute(
                 "SELECT prompt AS caption, left_png AS jpg_0, right_png AS jpg_1, choice, left_model AS model_0, "
                 "right_model AS model_1, left_seed AS seed_0, right_seed AS seed_1 FROM votes "
-                "JOIN pairs USING (token) WHERE base = ? ORDER BY votes.rowid",
-                (self.base,),
+                "JOIN pairs USING (token) WHERE project = ? ORDER BY votes.rowid",
+                (self.project,),
             )
             while batch := rows.fetchmany(64):
                 num_with_winner += sum(row["choice"] in ("left", "right") for row in batch)
@@ -242,8 +241,7 @@ class VoteStore:
                 writer.write_batch(pa.RecordBatch.from_pylist(records, schema=EXPORT_SCHEMA))
         if not num_with_winner:
             raise DataError("no vote has a winner yet, so there are no preferences to export")
-        write_file(path, sink.getvalue().to_pybytes())
-        return num_with_winner
+        return bytes(sink.getvalue())
 
 
 def _serialize_side(side: PairSide, name: str) -> dict[str, object]:

@@ -1,72 +1,100 @@
-"""The gallery in the Compare tab: browse generated images and their settings."""
+"""The gallery in the Compare tab: browse generated images, and choose favorites."""
 
 from __future__ import annotations
 
-import gradio as gr
+from contextlib import suppress
 
-from raftdiff.app.comparison import ComparisonSettings
-from raftdiff.app.gallery import Gallery
-from raftdiff.app.workspace import Workspace
-from raftdiff.core.errors import RaftdiffError
+import gradio as gr
+from gradio.events import Dependency
+
+from raftdiff.app.gallery import RESTORE_DAYS, Gallery, View
+from raftdiff.app.records import ImageRecord
+from raftdiff.core.errors import ConfigError, RaftdiffError
 
 from . import pages
-from .widgets import PRIVATE_EVENT, SELECT_JS, create_html, get_event_value
+from .widgets import LATEST_EVENT, PRIVATE_EVENT, SELECT_JS, create_html, get_event_value
 
 PAGE_SIZE = 60  # images to show at first, and to add each time
+VIEWS = [("All", "all"), ("Favorites", "favorites"), ("Deleted", "deleted")]
+# An image may have a star on the board and another in the gallery.
+SHOW_STAR_JS = """(change) => {
+  const [action, id] = change.split(" ");
+  if (!action.endsWith("star")) return;
+  for (const star of document.querySelectorAll(`.rd .favorite[data-id="${CSS.escape(id)}"]`)) {
+    star.ariaPressed = action === "star";
+    star.dataset.action = action === "star" ? "unstar" : "star";
+  }
+}"""
+SHOW_DETAILS_JS = """() => setTimeout(() => {
+  document.getElementById("rd-gallery-image")?.scrollIntoView({block: "nearest"});
+}, 100)"""
 
 
 class GallerySection:
-    """The stored images, and the details of the selected one."""
+    """The stored images, with the details of the selected one below its row."""
 
-    def __init__(self, gallery: Gallery, workspace: Workspace):
+    def __init__(self, gallery: Gallery):
         self.gallery = gallery
-        self.workspace = workspace
 
-    def build(self, accordion: gr.Accordion) -> None:
-        """Add the components, which are refreshed when `accordion` opens."""
-        favorites_only = gr.Checkbox(label="Favorites only", elem_id="rd-only-favorites")
-        with gr.Row():
-            with gr.Column(scale=2, min_width=300):
-                images = create_html(id="rd-gallery", js_on_load=SELECT_JS)
-                more = gr.Button("Show more", elem_id="rd-more-images")
-            with gr.Column(scale=1, min_width=260):
-                details = create_html(id="rd-gallery-image")
-                with gr.Row():
-                    favorite = gr.Button("★ Favorite", elem_id="rd-favorite", min_width=100)
-                    delete = gr.Button("Delete", elem_id="rd-delete", min_width=100)
+    def build(self, board: gr.HTML) -> None:
+        """Add the components. The stars of the images on `board` work like those in the gallery."""
+        with gr.Accordion("Gallery of earlier images", open=False, elem_id="rd-gallery-section") as accordion:
+            view = gr.Radio(VIEWS, value="all", label="Show", container=False, elem_id="rd-gallery-view")
+            self.images = create_html(id="rd-gallery", js_on_load=SELECT_JS)
+            self.more = gr.Button("Show more", visible=False, elem_id="rd-more-images")
+        is_open = gr.State(False)
         selected_id = gr.State(None)
         limit = gr.State(PAGE_SIZE)
-        inputs = [selected_id, favorites_only, limit]
-        outputs = [images, details, selected_id]
-        gr.on([accordion.expand, favorites_only.input], self._refresh, inputs, outputs, **PRIVATE_EVENT)
-        for event in (
-            images.select(_get_clicked_id, None, selected_id, **PRIVATE_EVENT),
-            more.click(lambda limit: limit + PAGE_SIZE, limit, limit, **PRIVATE_EVENT),
-            favorite.click(self.gallery.toggle_favorite, selected_id, None, **PRIVATE_EVENT),
-            delete.click(self.gallery.delete, selected_id, selected_id, **PRIVATE_EVENT),
-        ):
-            event.then(self._refresh, inputs, outputs, **PRIVATE_EVENT)
+        change = gr.Textbox(visible=False)
+        self._inputs = [is_open, selected_id, view, limit]
+        accordion.collapse(lambda: False, None, is_open, **PRIVATE_EVENT)
+        self.refresh_after(accordion.expand(lambda: True, None, is_open, **PRIVATE_EVENT))
+        self.refresh_after(view.input(lambda: None, None, selected_id, **LATEST_EVENT))
+        self.refresh_after(self.more.click(lambda limit: limit + PAGE_SIZE, limit, limit, **PRIVATE_EVENT))
+        for html in (board, self.images):
+            outputs = [selected_id, change]
+            clicked = html.select(self._on_image_click, selected_id, outputs, trigger_mode="multiple", **PRIVATE_EVENT)
+            clicked.success(None, change, None, js=SHOW_STAR_JS)
+            refreshed = self.refresh_after(clicked)
+            if html is self.images:
+                refreshed.success(None, None, None, js=SHOW_DETAILS_JS)
 
-    def _refresh(self, selected_id: str | None, favorites_only: bool, limit: int) -> tuple[str, str, str | None]:
-        images = self.gallery.list_newest(limit, favorites_only=favorites_only)
-        if not selected_id and images:
-            selected_id = images[0].id
-        try:
-            details = self._render_details(selected_id) if selected_id else ""
-        except RaftdiffError as error:
-            selected_id = None
-            details = pages.render_status(str(error), "error")
-        return pages.render("gallery", images=images, selected_id=selected_id), details, selected_id
+    def refresh_after(self, event: Dependency) -> Dependency:
+        """Let an open gallery show what an event has changed."""
+        return event.then(self._refresh, self._inputs, [self.images, self.more], **LATEST_EVENT)
 
-    def _render_details(self, selected_id: str) -> str:
-        image, png = self.gallery.open(selected_id)
-        try:
-            if settings := ComparisonSettings.from_query(image.query):
-                settings.check(self.workspace.load().models)
-        except RaftdiffError as error:  # such as a LoRA that this app has not loaded
-            return pages.render("gallery_image", image=image, png=png, problem=str(error))
-        return pages.render("gallery_image", image=image, png=png, problem=None)
+    def _on_image_click(self, selected_id: str | None, event: gr.EventData) -> tuple[str | None, str]:
+        """Select an image, or change it. Returns the selected id, and the change for `SHOW_STAR_JS`."""
+        image_id = get_event_value(event, "id")
+        action = get_event_value(event, "action")
+        if action in ("star", "unstar"):
+            self.gallery.set_favorite(image_id, action == "star")
+        elif action == "delete":
+            self.gallery.delete(image_id)
+        elif action == "restore":
+            self.gallery.restore(image_id)
+        else:
+            selected_id = None if image_id == selected_id else image_id
+        return selected_id, f"{action} {image_id}"
 
-
-def _get_clicked_id(event: gr.EventData) -> str:
-    return get_event_value(event, "id")
+    def _refresh(self, is_open: bool, selected_id: str | None, view: View | None, limit: int) -> tuple[object, object]:
+        if not is_open:
+            return gr.skip(), gr.skip()
+        if view is None:
+            raise ConfigError("choose which images to show")
+        # The selected image stays in place after Delete, with the button that restores it.
+        images = self.gallery.list_newest(limit + 1, view, including=selected_id)
+        selected = next((image for image in images if image.id == selected_id), None)
+        record = None
+        with suppress(RaftdiffError):  # the link says what is wrong with it
+            record = ImageRecord.from_query(selected.query) if selected else None
+        html = pages.render(
+            "gallery",
+            images=images[:limit],
+            view=view,
+            selected=selected,
+            record=record,
+            png=self.gallery.read_png(selected.id) if selected else None,
+            restore_days=RESTORE_DAYS,
+        )
+        return html, gr.Button(visible=len(images) > limit)

@@ -6,10 +6,12 @@ import time
 
 import gradio as gr
 
+from raftdiff.app.messages import reword_advice
 from raftdiff.app.runs import RunFolder, get_by_name, get_mtime
 from raftdiff.app.security import DOWNLOAD_URL
 from raftdiff.app.training.queue import ACTIVE_STATUSES
 from raftdiff.app.training.templates import get_goal
+from raftdiff.app.voting import Voting
 from raftdiff.app.workspace import Workspace
 from raftdiff.assembly.resolve import resolve
 from raftdiff.config.schema import AUTO
@@ -17,7 +19,7 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.loop.folder.migration import check_resumable
 from raftdiff.reporting.charts import draw_charts
 from raftdiff.reporting.images import view_pair
-from raftdiff.reporting.previews import read_previews
+from raftdiff.reporting.previews import MAX_ROWS, read_previews
 from raftdiff.reporting.result import Result
 from raftdiff.reward_models.preferences.votes import describe_vote_model
 from raftdiff.storage.blind_votes import read_blind_test
@@ -41,8 +43,9 @@ NUM_PAIRS = 2
 class LoraTab:
     """The page of the run that the URL names, or else of the newest one."""
 
-    def __init__(self, workspace: Workspace):
+    def __init__(self, workspace: Workspace, voting: Voting):
         self.workspace = workspace
+        self.voting = voting
         self.queue = workspace.queue
 
     def build(self, opener: gr.Button) -> None:
@@ -155,9 +158,8 @@ class LoraTab:
         if action == "stop":
             self.queue.stop(name)
         elif action in ("test", "improve") and run and get_goal(run.config) == "votes":
-            self.workspace.select(run.config)
-            self.workspace.vote_on(name)
-            return self._render_summary(name, run), make_link("vote")
+            project = self.voting.continue_from(run)
+            return self._render_summary(name, run), make_link("vote", project=project.id)
         elif action == "improve" and run:
             self._check_can_improve(run)
             self.queue.extend(name, run.rounds_done, _count_further_rounds(run))
@@ -187,6 +189,18 @@ def _get_version(run: RunFolder) -> object:
     return len(run.reports), len(run.evaluated), get_mtime(paths.lora), get_mtime(paths.blind_test)
 
 
+def _explain_chart(result: Result) -> str:
+    """Say why the chart and the verdict give different gains for the exported round, if they do."""
+    gains = [evaluations[0].gains.get("reward") for evaluations in (result.exported.evaluations, result.aligned)]
+    in_chart, in_text = (f"{gain.mean:+.3g}" if gain else "" for gain in gains)
+    if in_chart == in_text:
+        return ""
+    return (
+        f"The chart shows the evaluations during training, in which round {result.exported.round} gained {in_chart}. "
+        f"The verdict rests on the final evaluation, which generated other images and measured {in_text}."
+    )
+
+
 def render_details(run: RunFolder, result: Result | None, is_training: bool) -> str:
     """Render the pairs of before and after unless the run is training, its images by round, and its evaluation."""
     pairs = result.list_pairs(NUM_PAIRS) if result and not is_training else []
@@ -202,5 +216,8 @@ def render_details(run: RunFolder, result: Result | None, is_training: bool) -> 
         pairs=[(before.prompt.text, view_pair(before, after)) for before, after in pairs],
         vote_reward=describe_vote_model(run.paths.reward) if run.paths.reward.exists() else "",
         chart=draw_charts(run.reports, run.config.trained_rewards)[0] if run.result else None,
+        chart_note=_explain_chart(result) if result else "",
+        advice=reword_advice(result.verdict.advice, is_from_votes=get_goal(run.config) == "votes") if result else "",
+        max_rows=MAX_ROWS,
         download=DOWNLOAD_URL,
     )

@@ -9,15 +9,18 @@ from pathlib import Path
 
 from PIL import Image
 
+from raftdiff.app.archive import to_data_url
 from raftdiff.app.arena.leaderboard import compute_agreements, compute_consensus, compute_standings, get_display_names
 from raftdiff.app.arena.votes import Pair, Vote
-from raftdiff.app.comparison import find_best_by_reward, to_data_url
+from raftdiff.app.comparison import find_best_by_reward
+from raftdiff.app.messages import format_error, hide_paths, reword
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.core.types import Prompt
 from raftdiff.reporting.images import SMALL_SIDE, SampleView, view_input_images, view_sample
 from raftdiff.reporting.pages import create_environment
+from raftdiff.reporting.usage import get_public_name
 
-from .widgets import format_error, make_link
+from .widgets import make_link
 
 logger = logging.getLogger(__name__)
 
@@ -32,7 +35,8 @@ def render(template: str, **values: object) -> str:
     """Render a file in `TEMPLATES`, which is named without `.html.jinja`."""
     jinja_template = create_environment(TEMPLATES).get_template(f"{template}.html.jinja")
     functions = {"view_sample": view_sample, "view_png": _view_png, "inputs": view_input_images, "link": make_link}
-    return jinja_template.render(**functions, **values)
+    wording = {"public_name": get_public_name, "hide_paths": hide_paths, "reword": reword}
+    return jinja_template.render(**functions, **wording, **values)
 
 
 def render_status(text: str, kind: str = "") -> str:
@@ -54,7 +58,8 @@ def render_placeholder(title: str, *lines: str) -> str:
 
 def render_pair(pair: Pair, prompt: Prompt) -> str:
     """Render `pair` without model names, below the text and input images of `prompt`."""
-    return render("pair", prompt=prompt, sides={"Left": _view_png(pair.left.png), "Right": _view_png(pair.right.png)})
+    sides = {"Left": _view_png(pair.left.png), "Right": _view_png(pair.right.png)}
+    return render("pair", token=pair.token, prompt=prompt, sides=sides)
 
 
 def render_vote_result(vote: Vote, penalties: Sequence[str]) -> str:

@@ -12,28 +12,34 @@ from textwrap import shorten
 import gradio as gr
 from gradio.events import Dependency
 
-from raftdiff.app.comparison import to_data_url
+from raftdiff.app.archive import to_data_url
 from raftdiff.app.device import SessionRequests
-from raftdiff.app.models import BASE
+from raftdiff.app.messages import format_error, hide_paths
+from raftdiff.app.security import SERVED_DIR
+from raftdiff.app.training.drafts import DraftStore
 from raftdiff.app.training.estimate import Estimate, LiveEstimator, estimate_run
 from raftdiff.app.training.examples import ExampleUploads, view_examples
 from raftdiff.app.training.form import (
     JUDGE,
+    KL_WEIGHT,
     NO_TRIGGER,
     RECOMMENDED,
+    SETTINGS,
+    make_run_name,
     read_algorithm,
     read_captions,
-    read_name,
+    read_numbers,
     read_photos,
     read_prompts,
     read_rewards,
     split_lines,
 )
 from raftdiff.app.training.templates import ConfigTemplates
+from raftdiff.app.voting import Voting
 from raftdiff.app.workspace import Workspace
 from raftdiff.assembly.resolve import resolve
 from raftdiff.assembly.triggers import AmbiguousTriggerError, format_candidates
-from raftdiff.config.schema import RunConfig
+from raftdiff.config.schema import ReferencesConfig, RunConfig
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.core.registry import ALGORITHMS
 from raftdiff.data.image_folders import CAPTION_EXTENSIONS
@@ -42,6 +48,7 @@ from raftdiff.reward_models.preferences.votes import MIN_VOTES
 
 from . import pages
 from .widgets import (
+    LATEST_EVENT,
     PRIVATE_EVENT,
     EventOptions,
     Form,
@@ -50,6 +57,7 @@ from .widgets import (
     create_action,
     create_html,
     finish_action,
+    get_browser_id,
     make_link,
     on_edit,
     progress_options,
@@ -69,17 +77,7 @@ REWARDS = [
     ('Legible text\nOCR looks for what your prompts put in "quotes".', "ocr"),
     ("My own principle\nA vision-language model judges by your words.", JUDGE),
 ]
-SETTINGS = {
-    "rounds": "Rounds",
-    "prompts.per_round": "Prompts per round",
-    "sampling.samples_per_prompt": "Samples per prompt",
-    "sampling.num_inference_steps": "Inference steps",
-    "sampling.guidance_scale": "Guidance scale",
-    "training.learning_rate": "Learning rate",
-    "adapter.rank": "LoRA rank",
-    "seed": "Seed",
-}
-SAMPLING_SETTINGS = ("prompts.per_round", "sampling.samples_per_prompt")  # which training on photos does not read
+SAMPLING_SETTINGS = ("prompts.per_round", "sampling.samples_per_prompt", KL_WEIGHT)  # which photos do not read
 # A plan simulates the selection of every round, so a mistyped number would block all later live estimates.
 MAX_LIVE_ROUNDS = 1_000
 MAX_LIVE_SAMPLES_PER_PROMPT = 1_024
@@ -98,13 +96,14 @@ TRIGGER_HINT = "A rare word that stands for your photos in a prompt, such as “
 class StartTab:
     """The start page. `folder` takes its temporary files."""
 
-    def __init__(self, workspace: Workspace, templates: ConfigTemplates, folder: Path):
+    def __init__(self, workspace: Workspace, templates: ConfigTemplates, voting: Voting, folder: Path):
         self.workspace = workspace
         self.templates = templates
+        self.voting = voting
         self.live_estimator = LiveEstimator()
         self.uploads = ExampleUploads(folder, workspace.runs.folder)
         self.uploads.remove_unused([*workspace.config.configs, *workspace.queue.list_config_files()])
-        self._draft: Form = {}  # kept here, because a browser cannot restore uploads after a reload
+        self.drafts = DraftStore(workspace.runs.folder, folder.resolve() / SERVED_DIR)
 
     # -- layout ---------------------------------------------------------------------------------------------------
 
@@ -123,28 +122,29 @@ class StartTab:
         self.link = gr.Textbox(visible=False)
         self.requests = SessionRequests(page)
 
-        fields = [self.goal, self.model, self.reward, self.principle, self.trigger, self.prompts, self.name]
-        fields += [self.algorithm, self.weights, self.held_out, self.captions, *self.settings.values()]
-        self.form: set[Value] = {*fields, self.liked, self.disliked}
-        uploads = [event for box in (self.liked, self.disliked) for event in (box.upload, box.delete, box.clear)]
-        edits = [*(on_edit(field) for field in fields), *uploads]
-        options: EventOptions = PRIVATE_EVENT | {"trigger_mode": "always_last"}
+        names = ["goal", "model", "reward", "principle", "trigger", "prompts", "name"]  # of attributes, and in drafts
+        names += ["algorithm", "weights", "held_out", "captions"]
+        self._fields: dict[str, Value] = {name: getattr(self, name) for name in names} | self.settings
+        self._boxes = {"liked": self.liked, "disliked": self.disliked}
+        self.form: set[Value] = {*self._fields.values(), *self._boxes.values()}
+        uploads = [event for box in self._boxes.values() for event in (box.upload, box.delete, box.clear)]
+        edits = [*(on_edit(field) for field in self._fields.values()), *uploads]
         restored = loaded.then(self._restore, None, list(self.form), **PRIVATE_EVENT)
-        gr.on(edits, self._save, self.form, self.status, **options)
+        gr.on(edits, self._save, self.form, self.status, **LATEST_EVENT)
         self.liked.clear(None, None, self.captions, js="() => ''")
-        self.model.input(self._select_model, self.model, None, **options)
+        self.model.input(self._select_model, self.model, None, **LATEST_EVENT)
         hints = [self.model_error, self.reward, self.name, *self.settings.values()]
         optional_fields = [self.prompts, *self._sampling_fields]
         for triggers, handler, outputs in (
             ([self.goal.input, self.model.input], self._show_template, hints),
             ([self.goal.input, self.model.input, self.algorithm.input], self._show_fields, optional_fields),
-            (uploads, self._show_photos, [self.photos]),
+            ([*uploads, self.model.input], self._show_photos, [self.photos]),
             ([*uploads, self.captions.change], self._offer_triggers, [self.trigger]),
             (edits, self._show_folded, [self.advanced, self.avoid]),
             (edits, self._update_estimate, [self.plan]),
         ):
-            gr.on(triggers, handler, self.form, outputs, **options)
-            restored.then(handler, self.form, outputs, **options)
+            gr.on(triggers, handler, self.form, outputs, **LATEST_EVENT)
+            restored.then(handler, self.form, outputs, **LATEST_EVENT)
         finish_action(measure.click(self._measure, self.form, self.plan, **progress_options(self.status)))
         started = start.click(self._start, self.form, [self.status, self.link, self.name], **PRIVATE_EVENT)
         finish_action(started, self.link)
@@ -185,16 +185,17 @@ class StartTab:
 
     # -- the form -------------------------------------------------------------------------------------------------
 
-    def _save(self, form: Form) -> str:
-        """Keep the form for a reload, and clear the error of the last start."""
-        self._draft = form
+    def _save(self, form: Form, request: gr.Request) -> str:
+        """Keep the browser's edits for a reload and a restart, and clear the error of the last start."""
+        edited = {name: field for name, field in self._fields.items() if form[field] and form[field] != field.value}
+        texts = {name: form[field] for name, field in edited.items()}
+        self.drafts.save(get_browser_id(request), texts, {name: form[box] or [] for name, box in self._boxes.items()})
         return ""
 
-    def _restore(self) -> Updates:
-        updates = {field: value for field, value in self._draft.items() if value}
-        for box in (self.liked, self.disliked):  # Gradio deletes old uploads
-            updates[box] = [str(file) for file in updates.get(box) or [] if Path(file).exists()] or None
-        return updates
+    def _restore(self, request: gr.Request) -> Updates:
+        draft = self.drafts.load(get_browser_id(request))
+        updates: Updates = {field: draft.texts[name] for name, field in self._fields.items() if name in draft.texts}
+        return updates | {box: list(map(str, draft.files.get(name, []))) or None for name, box in self._boxes.items()}
 
     def _select_model(self, choice: str) -> None:
         with suppress(RaftdiffError):  # `_show_template` reports it
@@ -208,15 +209,17 @@ class StartTab:
         try:
             template = self._find_template(form)
         except RaftdiffError as error:
-            return {self.model_error: pages.render_error(error)}
+            typed = form[self.model].strip()  # the user's own path stays whole
+            message = str(error) if typed and typed in str(error) else hide_paths(str(error))
+            return {self.model_error: pages.render_status(message, "error")}
         rewards = [f"less {name}" if name in template.penalties else name for name in template.trained_rewards]
         updates: Updates = {
             self.model_error: "",
             self.reward: gr.Radio(info=f"Recommended for this model: {', '.join(rewards)}."),
-            self.name: gr.Textbox(placeholder=self.workspace.queue.make_unique_name(template.name)),
+            self.name: gr.Textbox(placeholder=self._suggest_name(form)),
         }
         for key, box in self.settings.items():
-            value = attrgetter(key)(template)
+            value = template.algorithm.options.get("kl_weight") if key == KL_WEIGHT else attrgetter(key)(template)
             updates[box] = gr.Textbox(placeholder="auto" if value is None else str(value))
         return updates
 
@@ -255,7 +258,11 @@ class StartTab:
         """Show the photos with their captions, or what is wrong with them."""
         try:
             folder = self._make_folders(form).get("path")
-            return pages.render("photos", photos=view_examples(Path(folder))) if folder else ""
+            if not folder:
+                return ""
+            references = self.templates.find("photos", form[self.model]).references or ReferencesConfig(path=folder)
+            references = references.model_copy(update={"path": folder, "disliked": None})
+            return pages.render("photos", photos=view_examples(references))
         except RaftdiffError as error:
             return pages.render_error(error)
 
@@ -269,17 +276,20 @@ class StartTab:
             candidates = self.templates.list_trigger_candidates(template, overrides)
         return gr.Dropdown([*candidates, NO_TRIGGER] if candidates else [])
 
+    def _suggest_name(self, form: Form) -> str:
+        name = self._find_template(form).name
+        if form[self.goal] == "votes":
+            return self.voting.make_unique_name(name)
+        return self.workspace.queue.make_unique_name(name)
+
     def _read_name(self, form: Form) -> str:
-        return read_name(
-            form[self.name].strip() or self.workspace.queue.make_unique_name(self._find_template(form).name)
-        )
+        return form[self.name].strip() or self._suggest_name(form)
 
     def _read_form(self, form: Form) -> RunConfig:
         """Build the configuration of a run on a reward or on photos."""
         form = self._clear_hidden(form)
         template = self._find_template(form)
-        overrides = {key: form[box].strip() for key, box in self.settings.items() if form[box].strip()}
-        overrides |= read_prompts(form[self.prompts], form[self.held_out])
+        overrides = read_prompts(form[self.prompts], form[self.held_out])
         reward = form[self.reward] or RECOMMENDED
         if form[self.goal] == "photos":
             reward = RECOMMENDED
@@ -287,8 +297,9 @@ class StartTab:
         available = self.templates.list_rewards(template.model)
         overrides |= read_rewards(template, available, reward, form[self.principle], form[self.weights])
         overrides |= read_algorithm(template, form[self.algorithm], reward)
+        overrides |= read_numbers({key: form[box] for key, box in self.settings.items()})
         try:
-            return self.templates.derive_run(template, self._read_name(form), overrides)
+            return self.templates.derive_run(template, make_run_name(self._read_name(form)), overrides)
         except AmbiguousTriggerError as error:  # its message names options of the command line
             message = f"All captions have {format_candidates(error.candidates)}: choose the trigger word."
             raise AmbiguousTriggerError(message, error.candidates) from None
@@ -309,7 +320,7 @@ class StartTab:
                 return pages.render_status("This run is too large for a live estimate. Measure it instead.")
             return self._render_plan(form, config, self.live_estimator.estimate(config))
         except RaftdiffError as error:  # common while the user types, so it is not a pop-up
-            return pages.render_status(f"No estimate yet. {error}")
+            return pages.render_status(f"No estimate yet. {format_error(error)}")
 
     def _measure(self, form: Form, request: gr.Request) -> str:
         config = self._read_form(form)
@@ -337,12 +348,12 @@ class StartTab:
             if form[self.goal] == "votes":
                 lines = split_lines(form[self.prompts])
                 prompts = [prompt.text for prompt in load_prompts(lines)] if lines else []
-                workspace.vote_on(BASE, prompts, self._read_name(form))
-                return {self.status: "", self.link: make_link("vote"), self.name: ""}
-            config = self.uploads.keep(self._read_form(form))
-            workspace.queue.add(config)
+                link = make_link("vote", project=self.voting.start(self._read_name(form), prompts).id)
+            else:
+                config = self.uploads.keep(self._read_form(form))
+                workspace.queue.add(config)
+                workspace.make_room_for_training()
+                link = make_link("lora", run=config.name)
         except RaftdiffError as error:
             return {self.status: pages.render_error(error)}
-        workspace.make_room_for_training()
-        next_name = gr.Textbox("", placeholder=workspace.queue.make_unique_name(self._find_template(form).name))
-        return {self.status: "", self.link: make_link("lora", run=config.name), self.name: next_name}
+        return {self.status: "", self.link: link, self.name: gr.Textbox("", placeholder=self._suggest_name(form))}

@@ -1,40 +1,52 @@
-"""The Vote tab: vote on blind pairs of images, and train on the votes."""
+"""The Vote tab: vote on the blind pairs of a project, and train on the votes."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
-from pathlib import Path
 
 import gradio as gr
 
 from raftdiff.app.arena.arena import Arena
-from raftdiff.app.arena.votes import Pair
+from raftdiff.app.arena.projects import Project
 from raftdiff.app.device import Cancelled, SessionRequests
 from raftdiff.app.models import BASE, ModelVariant
-from raftdiff.app.training.templates import ConfigTemplates
-from raftdiff.app.training.votes import describe_blind_test, save_blind_test, start_vote_run
+from raftdiff.app.security import EXPORT_URL
+from raftdiff.app.training.votes import describe_blind_test, save_blind_test
+from raftdiff.app.voting import Voting
 from raftdiff.app.workspace import DeviceBusyError, Workspace
 from raftdiff.core.errors import ConfigError
 from raftdiff.reward_models.preferences.votes import MIN_VOTES
 
 from . import pages
-from .widgets import PRIVATE_EVENT, Updates, create_action, create_html, finish_action, make_link, progress_options
+from .widgets import (
+    PRIVATE_EVENT,
+    Updates,
+    create_action,
+    create_html,
+    finish_action,
+    get_browser_id,
+    make_link,
+    progress_options,
+)
 
 BUTTONS = {"left": "← Left", "tie": "↑ Tie", "bad": "↓ Both bad", "right": "Right →"}
+MAX_RATER_LENGTH = 40
+NOT_COUNTED = "That vote was not counted: the pair has expired, or you have voted on it in another tab."
 
 
 class VoteTab:
-    """The Vote tab. `folder` takes its temporary exports."""
+    """The Vote tab. Its events get the project, the pair and the rater's name from what the page shows."""
 
-    def __init__(self, workspace: Workspace, templates: ConfigTemplates, folder: Path):
+    def __init__(self, workspace: Workspace, voting: Voting):
         self.workspace = workspace
-        self.templates = templates
-        self.folder = folder
+        self.voting = voting
 
     def build(self, page: gr.Blocks, opener: gr.Button) -> None:
         """Add the tab's components and events to the page."""
         can_train = self.workspace.config.can_train
+        with gr.Row(elem_id="rd-who"):
+            self.projects = create_html(id="rd-projects")
+            create_html(pages.render("rater", max_length=MAX_RATER_LENGTH), id="rd-rater")
         self.pair = create_html(pages.render_placeholder("Loading the model"), id="rd-pair")
         buttons = {}
         with gr.Row(elem_id="rd-choices"):
@@ -43,101 +55,114 @@ class VoteTab:
                 buttons[choice] = create_action(label, id=f"rd-{choice}", variant=variant)
         with gr.Row(elem_id="rd-learning"):
             self.progress = create_html(id="rd-vote-progress")
-            self.undo = create_action("Undo", id="rd-undo", interactive=False)
+            undo = create_action("Undo", id="rd-undo")
             self.train = create_action("Train on the votes", id="rd-train-votes", visible=can_train, interactive=False)
-        with gr.Accordion("Results, raters and export", open=False, elem_id="rd-vote-details"):
+        with gr.Accordion("Results and export", open=False, elem_id="rd-vote-details"):
             self.results = create_html(id="rd-leaderboard")
-            name = gr.Textbox(label="Your name, if several people vote", elem_id="rd-rater", max_length=40)
-            export = create_action("Export votes as a dataset", id="rd-export")
-            file = gr.File(label="For data.path of raftdiff train", interactive=False, visible=False, elem_id="rd-file")
-
-        # The browser keeps these through a reload.
-        self.token = gr.BrowserState("")
-        self.voted_token = gr.BrowserState("")
-        rater = gr.BrowserState("")
-        name.input(None, name, rater, js="(name) => name")
-        opener.click(None, rater, name, js="(name) => name")
 
         self.requests = SessionRequests(page)
+        project, token, rater, link = (gr.Textbox(visible=False) for _ in range(4))
+        inputs = [project, token, rater]
+        outputs = [self.projects, self.pair, self.progress, self.results, self.train]
         options = progress_options(self.pair)
-        outputs = [self.token, self.voted_token, self.pair, self.progress, self.results, self.undo, self.train]
+        read_page = "() => raftdiff.readBallot()"
         events = [
-            opener.click(self._open, [self.token, self.voted_token, rater], outputs, **options),
-            self.undo.click(self._undo, [self.voted_token, name], outputs, **options),
+            opener.click(
+                self._open, inputs, outputs, js="() => raftdiff.readVoteLink()", trigger_mode="always_last", **options
+            ),
+            undo.click(self._undo, inputs, outputs, js=read_page, **options),
         ]
         for choice, button in buttons.items():
-            events.append(
-                button.click(self._vote, [gr.State(choice), self.token, self.voted_token, name], outputs, **options)
-            )
+            js = "() => [null, ...raftdiff.readBallot()]"
+            events.append(button.click(self._vote, [gr.State(choice), *inputs], outputs, js=js, **options))
+        get_project = "() => raftdiff.readBallot()[0]"
         for event in events:
-            finish_action(event)
-            event.then(self._save_blind_test, None, None, trigger_mode="multiple", **PRIVATE_EVENT)
-            event.success(self._prefetch, None, None, **PRIVATE_EVENT)
-        finish_action(export.click(self._export, None, file, **PRIVATE_EVENT))
+            event.then(None, None, None, js="() => raftdiff.finishVote()")
+            event.success(self._prefetch, project, None, js=get_project, **PRIVATE_EVENT)
         if can_train:
-            link = gr.Textbox(visible=False)
-            finish_action(self.train.click(self._train, None, link, concurrency_limit=1, **PRIVATE_EVENT), link)
+            trained = self.train.click(self._train, project, link, js=get_project, concurrency_limit=1, **PRIVATE_EVENT)
+            finish_action(trained, link)
 
-    def _open(self, token: str, voted_token: str, rater: str, request: gr.Request) -> Iterator[Updates]:
-        yield {self.pair: pages.render_placeholder("Loading the model")}
+    def _open(self, project_id: str, token: str, rater: str, request: gr.Request) -> Iterator[Updates]:
+        """Open a project, or the last one. `token` is the pair that this tab of the browser has shown last."""
+        project = self.voting.projects.get(project_id) if project_id else self.voting.find_latest(any_model=True)
+        yield {self.projects: self._render_projects(project), self.pair: pages.render_placeholder("Loading the model")}
         try:
-            arena = self.workspace.refresh()
-        except DeviceBusyError as error:
-            yield {self.pair: pages.render_placeholder(str(error))}
-            return
-        pair = arena.votes.find_open_pair(token, rater.strip()) if token in arena.issued_tokens else None
-        yield from self._show_pair(arena, pair, voted_token, rater, request)
+            is_current = token in self.voting.open(project).issued_tokens
+        except DeviceBusyError:  # `_show_pair` reports it
+            is_current = False
+        yield from self._show_pair(project, token if is_current else "", rater, request)
 
-    def _save_blind_test(self) -> None:
-        with suppress(DeviceBusyError):
-            save_blind_test(self.workspace.load())
+    def _prefetch(self, project_id: str) -> None:
+        if arena := self.workspace.arenas.get(project_id):
+            arena.prefetch()
 
-    def _prefetch(self) -> None:
-        with suppress(DeviceBusyError):
-            self.workspace.load().prefetch()
+    def _vote(self, choice: str, project_id: str, token: str, rater: str, request: gr.Request) -> Iterator[Updates]:
+        project = self.voting.projects.get(project_id)
+        votes = self.voting.get_votes(project)
+        notice = ""
+        if votes.find_open_pair(token, _clean_name(rater)):
+            votes.record(token, choice, _clean_name(rater), get_browser_id(request))
+        elif token:  # without a pair, as after a failed generation, a click only asks for the next one
+            notice = NOT_COUNTED
+        yield from self._show_pair(project, "", rater, request, notice)
 
-    def _vote(self, choice: str, token: str, voted_token: str, rater: str, request: gr.Request) -> Iterator[Updates]:
-        arena = self.workspace.load()
-        # Without an open pair, as after a failed generation, a click only asks for the next one.
-        if arena.votes.find_open_pair(token, rater.strip()):
-            arena.votes.record(token, choice, rater.strip())
-            voted_token = token
-        yield from self._show_pair(arena, None, voted_token, rater, request)
+    def _undo(self, project_id: str, token: str, rater: str, request: gr.Request) -> Iterator[Updates]:
+        project = self.voting.projects.get(project_id)
+        votes = self.voting.get_votes(project)
+        notice = "You have no vote to undo."
+        if vote := votes.find_last_vote(get_browser_id(request)):
+            votes.delete(vote)
+            token = vote.token
+            notice = f"Your vote “{pages.CHOICE_LABELS[vote.choice]}” was undone."
+        yield from self._show_pair(project, token, rater, request, notice)
 
-    def _undo(self, token: str, rater: str, request: gr.Request) -> Iterator[Updates]:
-        arena = self.workspace.load()
-        arena.votes.undo(token, rater.strip())
-        yield from self._show_pair(arena, arena.votes.find_open_pair(token, rater.strip()), token, rater, request)
+    def _render_projects(self, current: Project) -> str:
+        projects = sorted(self.voting.projects.all(), key=lambda project: (project.name, project.base))
+        return pages.render("projects", projects=projects, current=current)
 
-    def _show_progress(self, arena: Arena, voted_token: str, rater: str) -> Updates:
+    def _show_progress(self, project: Project, arena: Arena, request: gr.Request, notice: str) -> Updates:
         votes = arena.votes.all()
-        last_vote = next((vote for vote in votes if (vote.token, vote.rater) == (voted_token, rater.strip())), None)
         if arena.is_blind_test:
             results = pages.render_status("The results are hidden until the blind test ends.")
         else:
+            last_vote = arena.votes.find_last_vote(get_browser_id(request))
             results = pages.render_vote_result(last_vote, arena.models.penalties) if last_vote else ""
             base_id = arena.models.compute_id(ModelVariant(name=BASE))
             results += pages.render_leaderboard(votes, base_id, arena.models.penalties)
+        if any(vote.has_winner for vote in votes):
+            results += pages.render("export", url=EXPORT_URL, project=project)
         count = len(arena.list_new_votes())
         is_ready = count >= MIN_VOTES
+        blind_test = describe_blind_test(arena)
         return {
-            self.progress: pages.render("votes", count=count, needed=MIN_VOTES, blind_test=describe_blind_test(arena)),
-            self.voted_token: voted_token,
+            self.projects: self._render_projects(project),
+            self.progress: pages.render("votes", count=count, needed=MIN_VOTES, blind_test=blind_test, notice=notice),
             self.results: results,
-            self.undo: gr.Button(interactive=last_vote is not None),
             self.train: gr.Button(interactive=is_ready, variant="primary" if is_ready else "secondary"),
         }
 
     def _show_pair(
-        self, arena: Arena, pair: Pair | None, voted_token: str, rater: str, request: gr.Request
+        self, project: Project, token: str, rater: str, request: gr.Request, notice: str = ""
     ) -> Iterator[Updates]:
-        """Show `pair`, or else the next one."""
+        """Show the pair of `token` if the rater can vote on it, or else the next one."""
+        try:
+            arena = self.voting.get_arena(project)
+        except DeviceBusyError as error:
+            yield {
+                self.projects: self._render_projects(project),
+                self.pair: pages.render_placeholder(str(error)),
+                self.progress: pages.render_status(notice) if notice else "",
+            }
+            return
+        save_blind_test(arena)
         # Every step repeats this, because Gradio can lose the properties of a step that another follows at once.
-        progress = self._show_progress(arena, voted_token, rater)
-        pair = pair or arena.next_pair(rater.strip())
+        progress = self._show_progress(project, arena, request, notice)
+        rater = _clean_name(rater)
+        pair = arena.votes.find_open_pair(token, rater) or arena.next_pair(rater)
         if pair is None:
             hint = "If generation fails, click any vote button to retry."
-            yield progress | {self.token: "", self.pair: pages.render_placeholder("Generating the next pair", hint)}
+            yield progress | {self.pair: pages.render_placeholder("Generating the next pair", hint)}
             try:
                 pair = arena.generate_pair(self.requests.start(request))
             except Cancelled:
@@ -148,18 +173,13 @@ class VoteTab:
                 hint = "When the run has finished, click any vote button to continue."
                 yield progress | {self.pair: pages.render_placeholder("Waiting for the training run", str(error), hint)}
                 return
-        yield progress | {
-            self.token: pair.token,
-            self.pair: pages.render_pair(pair, arena.models.build_prompt(pair.prompt)),
-        }
+        yield progress | {self.pair: pages.render_pair(pair, arena.models.build_prompt(pair.prompt))}
 
-    def _train(self) -> str:
-        name = start_vote_run(self.workspace.refresh(), self.templates, self.workspace.queue, self.workspace.vote_name)
-        self.workspace.vote_on(None, self.workspace.load().prompts)
+    def _train(self, project_id: str) -> str:
+        name = self.voting.train(project_id)
         self.workspace.make_room_for_training()
         return make_link("lora", run=name)
 
-    def _export(self) -> gr.File:
-        path = self.folder / "preferences.parquet"
-        self.workspace.load().votes.export(path)
-        return gr.File(str(path), visible=True)
+
+def _clean_name(rater: str) -> str:
+    return rater.strip()[:MAX_RATER_LENGTH]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -11,7 +12,6 @@ import gradio as gr
 from gradio.blocks import Block
 from gradio.events import Dependency
 
-from raftdiff.core.errors import RaftdiffError
 from raftdiff.data.rows import is_valid_text
 
 Value = Any
@@ -24,11 +24,25 @@ Updates = dict[Block, object]
 
 # Options that hide an event from API clients and disable Gradio's progress overlay.
 PRIVATE_EVENT: EventOptions = {"api_visibility": "private", "show_progress": "hidden"}
+# The same for an event of which only the last of several counts.
+LATEST_EVENT: EventOptions = PRIVATE_EVENT | {"trigger_mode": "always_last"}
 # For an HTML component: a click on an element with `data-id` is a `select` event, with all its data attributes.
 SELECT_JS = """element.addEventListener("click", (event) => {
   const button = event.target.closest("[data-id]");
   if (button) trigger("select", {...button.dataset});
 });"""
+# Gives the browser a random id, or renews it. It tells whose draft or vote is whose, and grants no access.
+SET_BROWSER_ID_JS = """() => {
+  const stored = document.cookie.match(/raftdiff-browser=([0-9_]+)/)?.[1];
+  const id = stored ?? crypto.getRandomValues(new Uint32Array(4)).join("_");
+  document.cookie = `raftdiff-browser=${id}; max-age=${365 * 24 * 3600}; samesite=strict`;
+}"""
+
+
+def get_browser_id(request: gr.Request) -> str:
+    """Return the id from `SET_BROWSER_ID_JS`, or the session's without cookies. It is hashed, for use in a path."""
+    chosen = dict(request.cookies).get("raftdiff-browser") or request.session_hash
+    return hashlib.sha256(ascii(chosen).encode()).hexdigest()[:16]
 
 
 @contextmanager
@@ -85,10 +99,3 @@ def progress_options(status: gr.HTML) -> EventOptions:
 def create_html(value: str | None = None, *, id: str, **options: Value) -> gr.HTML:
     """Create an HTML component that uses the app's style sheet. `options` are those of `gr.HTML`."""
     return gr.HTML(value, elem_classes="rd", elem_id=id, apply_default_css=False, **options)
-
-
-def format_error(error: Exception) -> str:
-    """Return a user-facing message for `error`. The details of unexpected errors are not sent to the browser."""
-    if isinstance(error, RaftdiffError):
-        return str(error)
-    return f"internal error ({type(error).__name__}); see the app's terminal for details"

@@ -109,7 +109,7 @@ class ExampleUploads:
                     name = f"{index}-{name}"
                 names.add(name)
                 if not (folder / name).exists():
-                    _link_or_copy(Path(file), folder / name)
+                    link_or_copy(Path(file), folder / name)
         return folder
 
     def _replace_captions(self, original: Path, edits: Mapping[str, str]) -> Path:
@@ -121,7 +121,7 @@ class ExampleUploads:
                 if not (folder / image.name).exists():
                     # With its extension, because a.jpg and a.png would share a.txt.
                     write_file(folder / f"{image.name}.txt", caption.encode(), durable=False)
-                    _link_or_copy(image, folder / image.name)
+                    link_or_copy(image, folder / image.name)
         return folder
 
     def _copy(self, links: Path) -> Path:
@@ -142,15 +142,17 @@ class ExampleView(NamedTuple):
     name: str
     thumbnail: SampleView
     caption: str
+    is_held_out: bool
 
 
-def view_examples(folder: Path) -> list[ExampleView]:
-    """Return a thumbnail of each image in a folder, with the caption that a run would read."""
+def view_examples(references: ReferencesConfig) -> list[ExampleView]:
+    """Return a thumbnail of each example image, with the caption that a run would read."""
+    held_out = {image.path.name for image in load_references(references).held_out}
     views = []
-    for path, caption in _read_captions(folder).items():
+    for path, caption in _read_captions(Path(references.path)).items():
         image = decode_image(path.name, path)
         image.thumbnail((THUMBNAIL_SIDE, THUMBNAIL_SIDE))
-        views.append(ExampleView(_get_key(path), path.name, embed_image(image), caption))
+        views.append(ExampleView(_get_key(path), path.name, embed_image(image), caption, path.name in held_out))
     return views
 
 
@@ -176,11 +178,12 @@ def _check_captions_are_unambiguous(files: Sequence[str]) -> None:
             raise DataError(f"{count} files are called {name}, so captions cannot be matched with images; rename one")
 
 
-def _link_or_copy(source: Path, target: Path) -> None:
+def link_or_copy(source: Path, target: Path) -> None:
+    """Give a file a second path, if possible without using more space."""
     try:
         target.hardlink_to(source)  # a symbolic link would need Developer Mode on Windows
     except OSError:  # the file system has none
-        shutil.copyfile(source, target)
+        write_file(target, source.read_bytes(), durable=False)
 
 
 def _check_folders(folders: dict[str, Path]) -> None:

@@ -5,14 +5,34 @@ The browser names rewards, and sends numbers, texts and images. It cannot supply
 
 from __future__ import annotations
 
+import re
+import unicodedata
 from collections.abc import Mapping
 
 from pydantic import TypeAdapter, ValidationError
 
 from raftdiff.app.runs import get_by_name
-from raftdiff.config.schema import RewardConfig, RunConfig, check_folder_name
+from raftdiff.config.schema import NonNegativeFloat, RewardConfig, RunConfig, check_folder_name
 from raftdiff.core.errors import ConfigError
 
+SETTINGS = {  # the labels of the fields for numbers
+    "rounds": "Rounds",
+    "prompts.per_round": "Prompts per round",
+    "sampling.samples_per_prompt": "Samples per prompt",
+    "sampling.num_inference_steps": "Inference steps",
+    "sampling.guidance_scale": "Guidance scale",
+    "training.steps": "Training steps per round",
+    "training.epochs": "Epochs per round",
+    "training.batch_size": "Batch size",
+    "training.learning_rate": "Learning rate",
+    "training.target_drift": "Target drift",
+    "algorithm.options.kl_weight": "KL weight",
+    "adapter.rank": "LoRA rank",
+    "evaluation.seeds_per_prompt": "Evaluation seeds",
+    "seed": "Seed",
+}
+KL_WEIGHT = "algorithm.options.kl_weight"
+MAX_NAME_BYTES = 150  # file systems allow 255, and the files of a run add to its name
 NO_TRIGGER = "(no trigger)"  # an empty field leaves the trigger open
 RECOMMENDED = "recommended"  # the rewards of the template
 JUDGE = "vqa-score"
@@ -26,10 +46,20 @@ def split_lines(text: str) -> list[str]:
     return [line.strip() for line in text.splitlines() if line.strip()]
 
 
-def read_name(text: str) -> str:
-    """Return the name of a run's folder, with hyphens for spaces. Raises ConfigError if it is no such name."""
-    name = "-".join(text.split())
-    check_folder_name("name", name)
+def make_run_name(text: str) -> str:
+    """Turn any name into that of a run's folder.
+
+    Example:
+        >>> [make_run_name(text) for text in ("Anna's dog", "cats/dogs: v1.5!", "con", "?")]
+        ['Annas-dog', 'cats-dogs-v1.5', 'lora-con', 'lora']
+    """
+    letters = [char for char in unicodedata.normalize("NFC", text) if not unicodedata.category(char).startswith("M")]
+    words = re.findall(r"[\w.]+", re.sub("['\N{RIGHT SINGLE QUOTATION MARK}]", "", "".join(letters)))
+    name = "-".join(words).encode()[:MAX_NAME_BYTES].decode(errors="ignore").strip(".-")
+    try:
+        check_folder_name("name", name)
+    except ConfigError:  # it is empty, or Windows reserves it
+        return f"lora-{name}".rstrip("-")
     return name
 
 
@@ -39,6 +69,17 @@ def read_captions(text: str) -> dict[str, str]:
         return TypeAdapter(dict[str, str]).validate_json(text or "{}")
     except ValidationError:
         raise ConfigError("the edited captions cannot be read; reload the page") from None
+
+
+def read_numbers(texts: Mapping[str, str]) -> dict[str, object]:
+    """Return the settings for the fields of `SETTINGS` that are not empty."""
+    settings: dict[str, object] = {key: text.strip() for key, text in texts.items() if text.strip()}
+    if KL_WEIGHT in settings:  # the schema does not convert the options of an algorithm
+        try:
+            settings[KL_WEIGHT] = TypeAdapter(NonNegativeFloat).validate_python(settings[KL_WEIGHT])
+        except ValidationError:
+            raise ConfigError(f"{SETTINGS[KL_WEIGHT]}: enter a number of 0 or more") from None
+    return settings
 
 
 def read_prompts(prompts: str, held_out: str) -> dict[str, object]:
@@ -86,7 +127,7 @@ def read_algorithm(template: RunConfig, choice: str, reward: str) -> dict[str, o
     if choice == RECOMMENDED:
         lacks_gradient = template.algorithm.name == "reward-gradient" and reward in REWARDS_WITHOUT_GRADIENT
         choice = "raft" if lacks_gradient else template.algorithm.name
-    return {} if choice == template.algorithm.name else {"algorithm": {"name": choice}}
+    return {} if choice == template.algorithm.name else {"algorithm": {"name": choice, "options": {}}}
 
 
 def read_photos(template: RunConfig, folders: Mapping[str, str | None], trigger: str) -> dict[str, object]:

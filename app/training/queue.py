@@ -1,7 +1,7 @@
 """A queue of training runs. Each run is a separate process, and each device trains one run at a time.
 
     runs/.training/
-      cuda-0                 the name and PID of the last run on this device
+      .cuda-0                the name and PID of the last run on this device
       demo/run.yaml          the run's configuration
       demo/waiting           exists while the run is queued; the oldest starts next. It may hold a new number of rounds
       demo/started           the same file, once the run has left the queue
@@ -93,6 +93,10 @@ class TrainingQueue:
         self.folder = runs / ".training"
         self.devices = list(devices)
         self._processes: list[subprocess.Popen] = []
+        for file in map(self._get_device_file, self.devices):
+            earlier = file.with_name(file.name.removeprefix("."))  # up to 0.8.0, where it took the name of a run
+            if earlier.is_file():
+                earlier.replace(file)
 
     def list_runs(self) -> dict[str, QueuedRun]:
         """Return the runs by name: running ones, then waiting ones in order, then ended ones, newest first."""
@@ -324,7 +328,7 @@ class TrainingQueue:
         return FileLock(self.folder / ".lock", preserve_lock_file=True)
 
     def _get_device_file(self, device: str) -> Path:
-        return self.folder / device.replace(":", "-")
+        return self.folder / f".{device.replace(':', '-')}"
 
     def _get_stop_file(self, name: str) -> Path:
         return self.folder.resolve() / name / "stop"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import re
 from collections.abc import Sequence
 from threading import Lock
 
@@ -14,7 +13,6 @@ from raftdiff.app.arena.votes import Vote
 from raftdiff.app.models import BASE
 from raftdiff.assembly.prompts import MAX_HELD_OUT
 from raftdiff.assembly.resolve import resolve
-from raftdiff.config.loading import load_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError, RaftdiffError
 from raftdiff.core.layout import RunPaths
@@ -22,6 +20,7 @@ from raftdiff.core.types import BlindTest
 from raftdiff.data.prompts import serialize_source
 from raftdiff.functional.intervals import MIN_COUNT
 from raftdiff.reward_models.preferences.votes import MIN_VOTES
+from raftdiff.storage.files import write_file
 from raftdiff.storage.manifests import read_meta
 from raftdiff.workflows.blind_votes import record_blind_test
 from raftdiff.workflows.runs import resolve_run_config
@@ -38,25 +37,15 @@ MIN_EVALUATION_SAMPLES = 16
 MAX_SAME_SIDE_FRACTION = 0.9  # of the votes; images are on random sides
 
 
-def start_vote_run(arena: Arena, templates: ConfigTemplates, queue: TrainingQueue, name: str = "votes") -> str:
-    """Queue a run that continues the arena's current model on all votes so far, unless one is under way.
-
-    Returns:
-        The name of the run: `name` or that of the LoRA that it continues, with a number if that is taken.
+def make_vote_run(arena: Arena, templates: ConfigTemplates, queue: TrainingQueue, name: str) -> RunConfig:
+    """Export all votes of an arena, and return the configuration of a run that continues its current model on them.
 
     Raises:
         DataError: there are too few new votes, or nearly all are for the same side.
     """
     model = arena.models.model
-    for active in queue.list_active():
-        folder = queue.folder / active
-        if (folder / VOTES_FILE).exists() and load_config(folder / "run.yaml").model.path == model.path:
-            return active
     check_votes(arena.list_new_votes())
     template = templates.find_for_model("votes", model)
-    if arena.current_model.name != BASE and queue.accepts_name(arena.current_model.name):
-        name = re.sub(r"-\d+$", "", arena.current_model.name)
-    name = queue.make_unique_name(name)
     path = queue.folder / name / VOTES_FILE
     overrides = {
         "model": model,
@@ -73,9 +62,8 @@ def start_vote_run(arena: Arena, templates: ConfigTemplates, queue: TrainingQueu
     if template.vote_reward is None:  # held-out votes then judge the model
         overrides |= {"data.eval_fraction": HELD_OUT_FRACTION, "rewards": []}
     config = templates.derive_run(template, name, overrides)
-    arena.votes.export(path)
-    queue.add(config)
-    return name
+    write_file(path, arena.votes.export())
+    return config
 
 
 def _choose_prompt_settings(arena: Arena, template: RunConfig) -> dict[str, object]:

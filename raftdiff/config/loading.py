@@ -14,7 +14,7 @@ from typing import Any, TypeVar, get_args
 from pydantic import TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
 
-from raftdiff.core.errors import ConfigError, mask_passwords, short_repr, truncate
+from raftdiff.core.errors import ConfigError, InvalidSettingsError, mask_passwords, short_repr, truncate
 from raftdiff.core.fields import BaseConfig
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.core.suggestions import find_closest_name, suggest_name
@@ -190,12 +190,13 @@ def validate_settings(schema: type[_ConfigT], values: object, *, where: str, key
     try:
         return TypeAdapter(schema).validate_python(values)
     except ValidationError as error:
-        errors = error.errors(include_url=False, include_context=False)
+        errors = error.errors(include_url=False)
     root_schema = RunConfig if key else schema
     messages = [_format_error(details, root_schema, key) for details in errors[:MAX_REPORTED_ERRORS]]
     if len(errors) > MAX_REPORTED_ERRORS:
         messages.append(f"and {len(errors) - MAX_REPORTED_ERRORS} more")
-    raise ConfigError(f"{where}: {'; '.join(messages)}")
+    causes = [{"type": each["type"], "loc": each["loc"], "ctx": each.get("ctx", {})} for each in errors]
+    raise InvalidSettingsError(f"{where}: {'; '.join(messages)}", causes)
 
 
 def _format_error(details: Mapping[str, Any], root_schema: type[BaseConfig], parent_key: str) -> str:

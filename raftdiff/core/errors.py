@@ -7,6 +7,8 @@ A message is one line that names the problem, the file or setting, and the remed
 import errno
 import re
 import reprlib
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
@@ -73,6 +75,14 @@ class ConfigError(RaftdiffError, ValueError):
     """A setting, a name or a combination of settings is invalid."""
 
     exit_code = 2
+
+
+class InvalidSettingsError(ConfigError):
+    """Settings do not fit their schema. `details` has the `type`, `loc` and `ctx` of each of pydantic's errors."""
+
+    def __init__(self, message: str, details: Sequence[Mapping[str, Any]] = ()):
+        super().__init__(message)
+        self.details = details
 
 
 class UnsupportedDeviceError(ConfigError):

@@ -44,5 +44,5 @@ def _describe_near_copies(store: MatchStore, round: int) -> str | None:
     num_base_copies = sum(match.is_near_copy for match in store.read_matches(0).values())
     return (
         f"{num_copies} of the {len(matches)} evaluation images may be near copies of an example (base model: "
-        f"{num_base_copies}). The report shows them. If they are copies, add examples or train for fewer rounds."
+        f"{num_base_copies}). The report shows them. If they are copies, add examples or use an earlier round."
     )

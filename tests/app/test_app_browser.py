@@ -13,7 +13,7 @@ import threading
 import time
 import zipfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 from urllib.parse import urljoin, urlsplit
@@ -21,25 +21,37 @@ from urllib.parse import urljoin, urlsplit
 import numpy as np
 import pytest
 import torch
-from diffusers import UNet2DConditionModel
 from gradio_client import Client
 from PIL import Image
-from torch.nn.modules.module import register_module_forward_pre_hook
 
 import raftdiff
-from raftdiff.app.arena.votes import VoteStore
 from raftdiff.app.runs import RunIndex
 from raftdiff.app.training.queue import TrainingQueue
 from raftdiff.config.loading import dump_config
 from raftdiff.config.schema import RunConfig
+from raftdiff.data.references import load_references
 from raftdiff.data.user_data import load_images
+from support.browser import (
+    NARROW,
+    choose,
+    expand_section,
+    expect,
+    generate,
+    open_tab,
+    read_columns,
+    set_number,
+    slow_generation,
+    vote,
+)
 from support.data import make_data_config
 from support.proxy import serve_proxy
 from support.references import TOY_REFERENCE_REWARDS, save_tiny_dino
 from support.timeouts import HANG_TIMEOUT_S
 from support.tiny_app import (
+    RestartableApp,
     find_free_port,
     make_run,
+    open_votes,
     read_votes,
     run_config,
     save_model,
@@ -50,18 +62,9 @@ from support.tiny_app import (
 from support.tiny_runs import make_tiny_config, make_tiny_pipeline
 
 pytestmark = pytest.mark.app
-sync_api = pytest.importorskip("playwright.sync_api", reason="`make test-app` installs playwright")
 Axe = pytest.importorskip("axe_playwright_python.sync_playwright").Axe
-expect = sync_api.expect
-expect.set_options(timeout=1000 * HANG_TIMEOUT_S)
 
-WIDE, NARROW = {"width": 1440, "height": 900}, {"width": 390, "height": 844}
-# Gradio logs the first for each upload, and the others for the calls that a reload ends.
-EXPECTED_MESSAGES = re.compile(
-    "Method not implemented|AbortError|TypeError: (network error|Failed to fetch)|.*Connection errored out"
-)
 TABS = {"Compare": "#rd-board img", "Vote": "#rd-pair img", "My LoRAs": "#rd-run img", "New LoRA": "#rd-goal"}
-TIMES = "\N{MULTIPLICATION SIGN}"
 HOSTILE = '<img src=x onerror="window.hit=1"><script>window.hit=1</script>${window.hit=1}{{7*7}}'
 
 
@@ -82,123 +85,13 @@ def app(runs) -> Iterator[str]:
         yield f"{url}?prompt=unused&lora=first&lora=second&steps=2&guidance=1"
 
 
-@pytest.fixture(scope="module")
-def browser() -> Iterator[Any]:
-    with sync_api.sync_playwright() as playwright:
-        chromium = shutil.which("chromium") or shutil.which("google-chrome")
-        arguments = ["--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu"]
-        opened = playwright.chromium.launch(executable_path=chromium, args=arguments)
-        yield opened
-        opened.close()
-
-
-@pytest.fixture
-def visit(browser) -> Iterator[Any]:
-    """Open pages. In the end, none may have logged an error, failed a request or called another server."""
-    problems: list[str] = []
-    contexts = []
-
-    def open_page(url: str, viewport: dict[str, int] = WIDE, scheme: str = "light", login: str = "") -> Any:
-        context = browser.new_context(viewport=viewport, color_scheme=scheme, accept_downloads=True)
-        contexts.append(context)
-        page = context.new_page()
-        page.set_default_timeout(1000 * HANG_TIMEOUT_S)
-        own = urlsplit(url).netloc
-
-        def requested(request: Any) -> None:
-            if request.url.startswith("http") and urlsplit(request.url).netloc != own:
-                problems.append(f"request to {request.url}")
-
-        def logged(message: Any) -> None:
-            if message.type in ("error", "warning") and not EXPECTED_MESSAGES.match(message.text):
-                problems.append(f"{message.type}: {message.text}")
-
-        if login:  # until then, Gradio's own requests fail
-            page.goto(url)
-            for field, value in zip(("text", "password"), login.split(":"), strict=True):
-                page.fill(f"input[type={field}]", value)
-            page.get_by_role("button", name="Login").click()
-            page.wait_for_selector("body[data-tab]")
-        page.on("console", logged)
-        page.on("pageerror", lambda error: problems.append(f"script: {error}"))
-        page.on("request", requested)
-        page.on("response", lambda r: problems.append(f"{r.status} {r.url}") if r.status >= 400 else None)
-        page.goto(url)
-        page.wait_for_selector("body[data-tab]")
-        if "prompt=" in url:
-            page.wait_for_selector("#rd-board .empty, #rd-board img, [data-testid=toast-body]")
-        return page
-
-    yield open_page
-    for context in contexts:
-        context.close()
-    assert problems == []
-
-
-@contextmanager
-def slow_generation() -> Iterator[None]:
-    """Context manager in which each denoising step of the app waits for two seconds, without taking a core.
-
-    A request with 150 steps then outlasts `HANG_TIMEOUT_S` on any machine, unless it is canceled.
-    """
-    released = threading.Event()
-
-    def wait(module: object, args: object) -> None:
-        if isinstance(module, UNet2DConditionModel):
-            released.wait(2)
-
-    try:
-        with register_module_forward_pre_hook(wait):
-            yield
-    finally:
-        released.set()
-
-
-def generate(page: Any, prompt: str = "a red circle", seeds: str = "0-1") -> None:
-    page.fill("#rd-prompts textarea", prompt)
-    page.fill("#rd-seeds textarea, #rd-seeds input", seeds)
-    page.click("#rd-draw")
-    page.wait_for_selector("#rd-draw:not([aria-busy])")
-    page.wait_for_selector("#rd-compare-status .done")
-
-
-def open_tab(page: Any, name: str) -> None:
-    page.locator("#rd-tabs").get_by_role("link", name=name).click()
-
-
-def choose(page: Any, dropdown: str, option: str) -> None:
-    page.click(f"{dropdown} input")
-    page.get_by_role("option", name=option, exact=True).click()
-
-
-def read_columns(page: Any) -> list[str]:
-    """The models in the first row of the board."""
-    return page.locator("#rd-board section").first.locator("figcaption").all_inner_texts()
-
-
-def set_number(page: Any, slider: str, value: str) -> None:
-    number = page.locator(f"{slider} input[type=number]")
-    if not number.is_visible():
-        expand_section(page, "#rd-more")
-    number.fill(value)
-    number.press("Enter")
-    number.blur()
-
-
-def expand_section(page: Any, accordion: str) -> None:
-    """Open it, and wait until it is painted: just before that, gradio sets the first values of what is in it again."""
-    page.click(f"{accordion} button")
-    expect(page.locator(f"{accordion} input").first).to_be_visible()
-    page.evaluate("() => new Promise(painted => requestAnimationFrame(() => requestAnimationFrame(painted)))")
-
-
 # ------------------------------------------------------------------------------------------------ Compare
 
 
 def test_comparison_escapes_prompts_and_marks_highest_scores(app, visit):
     page = visit(app)
     generate(page, HOSTILE)
-    assert page.locator("#rd-board section h4").all_inner_texts() == [f"{HOSTILE} seed 0", f"{HOSTILE} seed 1"]
+    assert page.locator("#rd-board section h4").all_inner_texts() == [HOSTILE] * 2
     assert page.evaluate("window.hit") is None
     assert sorted(read_columns(page)) == ["base", "first", "second"]
     expect(page.locator("#rd-board .scores").first).to_be_hidden()
@@ -232,13 +125,15 @@ def test_link_and_download_preserve_settings(app, visit):
     assert settings["prompts"] == ["a blue & red <square>"] and settings["seeds"] == [3, 5] and sizes == {(16, 16)}
     first = page.locator("#rd-board img").first.get_attribute("src")
 
-    with page.expect_response(lambda response: "not generated" in (response.request.post_data or "")):
-        page.fill("#rd-prompts textarea", "not generated")
+    page.fill("#rd-prompts textarea", "not generated")
+    page.wait_for_function("localStorage.raftdiffDraft?.includes('not+generated')")
     again = visit(page.url)
-    expect(again.locator("#rd-prompts textarea")).to_have_value("not generated")
+    expect(again.locator("#rd-prompts textarea")).to_have_value("a blue & red <square>")
     again.wait_for_selector("#rd-compare-status .done")
     assert read_columns(again) == ["base", "first"]
     assert again.locator("#rd-board img").first.get_attribute("src") == first
+    page.reload()
+    expect(page.locator("#rd-prompts textarea")).to_have_value("not generated")
 
 
 @pytest.mark.slow
@@ -246,14 +141,14 @@ def test_sliders_set_the_strength_of_their_images_and_of_the_mix(app, visit):
     page = visit(app)
     generate(page)
     expect(page.locator("#rd-weight-0 input[type=number]")).to_have_value("1")
-    captions = page.locator("#rd-board section").first.locator("figcaption")
+    captions = page.locator("#rd-board section").first.locator(".label")
     first_image = page.locator("#rd-board img").nth(1)
     at_full_strength = first_image.get_attribute("src")
     set_number(page, "#rd-weight-0", "0.5")
-    expect(captions).to_have_text(["base", f"first {TIMES} 0.5", "second"])
+    expect(captions).to_contain_text(["base", "strength 0.5", "strength 1"])
     assert first_image.get_attribute("src") != at_full_strength
     page.locator("#rd-use-mix input").check()
-    expect(captions).to_have_text(["base", f"first {TIMES} 0.5", "second", "mix"])
+    expect(captions).to_contain_text(["base", "strength 0.5", "strength 1", "mix"])
     before = page.locator("#rd-board section").first.locator("img").last.get_attribute("src")
     set_number(page, "#rd-weight-1", "1.5")
     mixed = page.locator("#rd-board section").first.locator("img").last
@@ -272,7 +167,7 @@ def test_slider_change_during_generation_is_deferred(app, visit):
         for weight in ("0.5", "1.5"):
             set_number(page, "#rd-weight-0", weight)
     expect(page).to_have_url(re.compile(r"&strengths=1\.5%3A"))
-    assert read_columns(page)[1] == f"first {TIMES} 1.5"
+    expect(page.locator("#rd-board .label").nth(1)).to_contain_text("strength 1.5")
 
 
 def test_generation_shows_steps_and_can_be_canceled(app, visit):
@@ -341,8 +236,7 @@ def test_loras_and_rewards_can_be_added(app, runs, visit, tmp_path):
     page.click("#rd-add-lora button")
     page.locator("#rd-add-lora input[type=file]").set_input_files(tmp_path / "dropped.safetensors")
     expect(page.locator("#rd-loras")).to_contain_text("dropped")
-    generate(page)
-    expect(page.locator("#rd-board section").first.locator("figcaption").last).to_have_text("dropped")
+    expect(page.locator("#rd-board .label").last).to_have_text("dropped, strength 1, seed 0")
 
     expand_section(page, "#rd-more")
     choose(page, "#rd-reward", "shapes-oracle")
@@ -355,7 +249,7 @@ def test_errors_are_displayed(app, visit):
     for prompt, seeds, message in (
         ("", "0", "Enter a prompt first"),
         ("a", "x", "seeds: 'x'"),
-        ("a", "0-50", "16"),
+        ("a", "0-50", "Seeds: enter at most 16, not 51"),
     ):
         page.fill("#rd-prompts textarea", prompt)
         page.fill("#rd-seeds textarea, #rd-seeds input", seeds)
@@ -363,20 +257,10 @@ def test_errors_are_displayed(app, visit):
         expect(page.get_by_test_id("toast-body").filter(has_text=message)).to_be_visible()
         page.wait_for_selector("#rd-draw:not([aria-busy])")
     bad = visit(f"{app}&steps=0")
-    expect(bad.get_by_test_id("toast-body")).to_contain_text("this link: steps")
+    expect(bad.get_by_test_id("toast-body")).to_contain_text("Steps: enter a number of 1 or more")
 
 
 # ------------------------------------------------------------------------------------------------ Vote
-
-
-def vote(page: Any, key: str) -> str:
-    """Press a key, wait for another pair, and return the left image of the one before."""
-    left = page.locator("#rd-pair img").first
-    image = left.get_attribute("src")
-    page.keyboard.press(key)
-    expect(page.locator("[aria-busy=true]")).to_have_count(0)
-    expect(left).not_to_have_attribute("src", image)
-    return image
 
 
 def test_votes_are_counted_undone_and_exported(app, runs, visit, tmp_path):
@@ -395,13 +279,19 @@ def test_votes_are_counted_undone_and_exported(app, runs, visit, tmp_path):
     assert [vote.choice for vote in votes[before:]] == ["left", "tie", "bad", "right"]
     page.click("#rd-vote-details button")
     expect(page.locator("#rd-leaderboard")).to_contain_text("Left was")
-    page.click("#rd-export")
-    with page.expect_download() as download:
-        page.locator("#rd-file a[download]").first.click()
-    path = tmp_path / "votes.parquet"
-    shutil.copy(download.value.path(), path)
-    decided = sum(vote.choice in ("left", "right") for vote in votes)
-    assert len(list(load_images(make_data_config(path), pairs=True, sizes=[(16, 16)]))) == decided
+
+    def count_exported() -> int:
+        with page.expect_download() as download:
+            page.click("#rd-export")
+        path = tmp_path / download.value.suggested_filename
+        download.value.save_as(path)
+        return len(list(load_images(make_data_config(path), pairs=True, sizes=[(16, 16)])))
+
+    decided = sum(vote.has_winner for vote in votes)
+    assert count_exported() == decided
+    page.locator("#rd-pair").scroll_into_view_if_needed()
+    vote(page, "ArrowLeft")
+    assert count_exported() == decided + 1
 
 
 @pytest.mark.slow
@@ -424,13 +314,15 @@ def test_arrow_keys_vote_only_in_arena_outside_text_fields(app, runs, visit):
 
 @pytest.fixture
 def open_empty_app(visit, tmp_path) -> Iterator[Any]:
-    """Open an app without runs, whose preset is a tiny configuration."""
+    """Open an app without runs, whose preset is a tiny configuration. The page has it as `page.app`."""
     with ExitStack() as stack:
 
         def open_app(config: RunConfig) -> Any:
             file = tmp_path / "tiny.yaml"
             file.write_text(dump_config(config))
-            page = visit(stack.enter_context(serve_app(tmp_path, base=config.model.path, configs=[file])))
+            app = stack.enter_context(RestartableApp(tmp_path, base=config.model.path, configs=[file]))
+            page = visit(app.url)
+            page.app = app
             stack.callback(page.close)  # before the server, which the page keeps calling
             return page
 
@@ -438,12 +330,6 @@ def open_empty_app(visit, tmp_path) -> Iterator[Any]:
         queue = TrainingQueue(tmp_path, ["cpu"])
         for name in queue.list_active():
             queue.stop(name)
-
-
-@pytest.fixture
-def no_estimate(monkeypatch) -> None:
-    """Save the time that the estimate's process takes to start."""
-    monkeypatch.setattr("raftdiff.app.tabs.start.MAX_LIVE_ROUNDS", 0)
 
 
 def wait_for_lora(page: Any) -> None:
@@ -575,18 +461,22 @@ def test_photos_lead_to_a_file(runs, open_empty_app, no_estimate, tmp_path):
     expect(page.locator("#rd-run .prompts p").last).to_contain_text("Without the trigger: a ")
     expect(page.locator("#rd-run")).to_contain_text("Without the trigger, images change")
     expect(page.locator("#rd-lora")).to_contain_text('trigger "zwx dog"')
-    expect(page.locator("#rd-lora .warning").first).to_contain_text("only 5 example images")
+    expect(page.locator("#rd-lora .warning", has_text="only 5 example images")).to_be_visible()
+    expect(page.locator("#rd-tab-lora")).not_to_contain_text(str(tmp_path.parent))
 
     open_tab(page, "Compare")
     expect(page.get_by_role("checkbox", name="My-dog")).to_be_checked()
     generate(page, "zwx dog, a red circle", "0")
     page.locator("#rd-use-trigger input").uncheck()
-    expect(page.locator("#rd-board h4")).to_have_text("a red circle seed 0")
+    expect(page.locator("#rd-board h4")).to_have_text("a red circle")
     open_tab(page, "New LoRA")
-    page.reload()
+    page.app.restart(page)
     expect(page.locator("#rd-photos img")).to_have_count(5)
     expect(captions.first).to_have_value("photo, zwx dog, in the surf")
     expect(page.locator("#rd-trigger input")).to_have_value("zwx dog")
+    [held_out] = load_references(RunIndex(tmp_path).open("My-dog").config.references).held_out
+    marked = page.locator("#rd-photos figure", has_text="held out").locator("textarea")
+    expect(marked).to_have_attribute("aria-label", f"Caption of {held_out.path.name}")
 
 
 def test_votes_lead_to_a_file_and_a_blind_test(runs, open_empty_app, tmp_path):
@@ -594,16 +484,27 @@ def test_votes_lead_to_a_file_and_a_blind_test(runs, open_empty_app, tmp_path):
     reward = {"name": "preference", "options": {"model": str(save_tiny_dino(tmp_path / "dino"))}}
     settings = {"data": "votes.parquet", "rewards": [reward], "sampling": {"batch_size": 32}}
     page = open_empty_app(make_tiny_config(tmp_path, rounds=1, model=model, **settings))
-    vote_for_red(VoteStore(tmp_path / "votes.sqlite", model), 49)
     page.get_by_role("radio", name="My votes").click()
-    page.get_by_role("textbox", name="Name of the LoRA").fill("reds")
+    page.get_by_role("textbox", name="Name of the LoRA").fill("Anna's reds")
     page.fill("#rd-my-prompts textarea", "a red circle\na red square")
     page.click("#rd-begin")
     expect(page.locator("#rd-pair h4")).to_contain_text("a red")
+    page.fill("#rd-rater input", "Ada")
+    page.keyboard.press("Enter")
+    vote_for_red(open_votes(tmp_path, "Anna's reds"), 48)
+    vote(page, "ArrowLeft")
     expect(page.locator("#rd-train-votes")).to_be_disabled()
+
+    page.app.restart(page, base=None)
+    expect(page.locator("#rd-rater input")).to_have_value("Ada")
+    expect(page.locator("#rd-vote-progress")).to_contain_text("49 of 50")
     vote(page, "ArrowLeft")
     page.click("#rd-train-votes")
-    check_download(page, tmp_path, "reds")
+    check_download(page, tmp_path, "Annas-reds")
+    config = RunIndex(tmp_path).open("Annas-reds").config
+    assert config.model.path == model
+    assert {*config.prompts.source, *(config.evaluation.prompts or [])} == {"a red circle", "a red square"}
+    assert [vote.rater for vote in read_votes(tmp_path, Path(model))[-2:]] == ["Ada", "Ada"]
 
     page.get_by_role("button", name="Blind test").click()
     expect(page.locator("#rd-vote-progress")).to_contain_text("Blind test: vote on 20 more")
@@ -612,6 +513,7 @@ def test_votes_lead_to_a_file_and_a_blind_test(runs, open_empty_app, tmp_path):
     page.click("#rd-vote-details button")
     expect(page.locator("#rd-leaderboard")).to_have_text(re.compile("hidden"))
     assert "base" not in page.inner_text("#rd-tab-vote")
+    page.locator("#rd-pair").scroll_into_view_if_needed()
     for _ in range(19):
         vote(page, "ArrowLeft")
     open_tab(page, "My LoRAs")
@@ -668,7 +570,11 @@ def test_run_is_monitored_stopped_tried_and_resumed(runs, open_empty_app, no_est
     page.get_by_role("button", name="Stop").click()
     page.click("#rd-try")
     page.wait_for_selector("#rd-compare-status .done")
-    assert re.fullmatch(r"long-round-\d+", read_columns(page)[1])
+    expect(page.locator("#rd-board .label").nth(1)).to_have_text(re.compile(r"long, round \d+, strength 1, seed 0"))
+    image = page.locator("#rd-board img").nth(1).get_attribute("src")
+    expect(page).to_have_url(re.compile("origin="))
+    page.app.restart(page)
+    expect(page.locator("#rd-board img").nth(1)).to_have_attribute("src", image)
     open_tab(page, "My LoRAs")
     page.get_by_role("button", name="Resume").click()
     page.click("#rd-log-section button")
@@ -686,7 +592,7 @@ def test_keep_improving_leads_to_a_file_with_more_rounds(runs, open_empty_app, t
     expect(page.locator("#rd-change")).to_contain_text("Rounds 3 to 4")
     page.get_by_role("link", name="Try round 3").click()
     page.wait_for_selector("#rd-compare-status .done")
-    assert read_columns(page) == ["base", "first-round-3"]
+    expect(page.locator("#rd-board .label").nth(1)).to_contain_text("first, round 3")
     expand_section(page, "#rd-grid")
     choose(page, "#rd-x", "round")
     expect(page.locator("#rd-xs textarea, #rd-xs input")).to_have_value("1, 2, 3, 4")
@@ -698,7 +604,7 @@ def test_keep_improving_leads_to_a_file_with_more_rounds(runs, open_empty_app, t
 
 
 @pytest.mark.slow
-def test_grid_survives_a_reload_and_fills_gallery(app, visit):
+def test_grid_survives_a_reload(app, visit):
     page = visit(app)
     page.fill("#rd-prompts textarea", "a yellow star")
     expand_section(page, "#rd-grid")
@@ -715,19 +621,6 @@ def test_grid_survives_a_reload_and_fills_gallery(app, visit):
     expect(page.locator("#rd-xs textarea, #rd-xs input")).to_have_value("1, 3")
     assert page.locator("#rd-board th[scope=col]").all_inner_texts() == ["steps 1", "steps 3"]
     assert page.locator("#rd-board th[scope=row]").all_inner_texts() == ["seed 7", "seed 8"]
-
-    page.click("#rd-gallery-section button")
-    images = page.locator("#rd-gallery .gallery button")
-    images.first.click()
-    expect(page.locator("#rd-gallery-image")).to_contain_text("a yellow star")
-    page.click("#rd-favorite")
-    expect(page.locator("#rd-gallery-image .badge")).to_have_text("favorite")
-    page.locator("#rd-only-favorites input").check()
-    expect(images).to_have_count(1)
-    page.get_by_role("link", name="Use these settings").click()
-    expect(page.locator("#rd-seeds textarea, #rd-seeds input")).to_have_value(re.compile("[78]"))
-    page.click("#rd-delete")
-    expect(page.locator("#rd-gallery")).to_contain_text("No images yet")
 
 
 # ------------------------------------------------------------------------------------------------ the page as a whole
@@ -747,7 +640,7 @@ def test_tabs_are_accessible_to_screen_readers(app, visit):
         assert not {rule["id"]: [node["html"] for node in rule["nodes"]] for rule in found}, name
 
 
-@pytest.mark.parametrize("viewport", [WIDE, NARROW], ids=["1440", "390"])
+@pytest.mark.parametrize("viewport", [{"width": 1280, "height": 800}, NARROW], ids=["1280", "390"])
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 @pytest.mark.slow
 def test_pages_are_responsive_and_follow_color_scheme(app, visit, viewport, scheme):
@@ -807,6 +700,10 @@ def test_page_reports_a_lost_connection_and_recovers(runs, browser):
         page = stack.enter_context(browser.new_context()).new_page()
         page.set_default_timeout(1000 * HANG_TIMEOUT_S)
         page.goto(f"http://127.0.0.1:{port}/?tab=lora&run=first")
+        log_in()
+        expect(page.locator("#rd-state")).to_have_text("finished")
+
+        page.context.clear_cookies()  # the session ends
         log_in()
         expect(page.locator("#rd-state")).to_have_text("finished")
 

@@ -6,8 +6,11 @@ import pytest
 import torch
 
 from raftdiff.app.arena.votes import Pair, PairSide
-from raftdiff.app.comparison import ComparisonSettings, generate_comparison
+from raftdiff.app.comparison import generate_comparison
+from raftdiff.app.gallery import Gallery
 from raftdiff.app.models import ModelManager
+from raftdiff.app.records import ImageRecord
+from raftdiff.app.settings import ComparisonSettings
 from raftdiff.app.tabs import pages
 from raftdiff.config.loading import validate_settings
 from raftdiff.config.schema import ModelConfig
@@ -16,7 +19,7 @@ from support.families import CALLS, make_pipeline, make_policy, make_prompts
 
 @pytest.mark.integration
 @pytest.mark.parametrize("family", ["instruct-pix2pix", "sd-ip-adapter", "qwen-image-edit"])
-def test_known_prompt_supplies_input_images(family):
+def test_known_prompt_supplies_input_images(family, tmp_path):
     known = make_prompts(family)
     call = {name: value for name, value in CALLS[family].items() if name not in ("height", "width")}
     models = ModelManager(ModelConfig(path="tiny", call_kwargs=call), [], prompts=known, pipeline=make_pipeline(family))
@@ -32,7 +35,9 @@ def test_known_prompt_supplies_input_images(family):
         assert shown.shape == (3, 64, 64)
         torch.testing.assert_close(shown.int(), expected.image.int(), atol=1, rtol=0)
     assert rows[2].images["base"].sample.prompt.input_images == known[0].input_images
-    assert pages.render("board", rows=rows, best_of=1, strengths={}).count('alt="input: ') == 4
+    record = ImageRecord(settings=ComparisonSettings(prompts=("any",)))
+    [kept] = Gallery(tmp_path / "gallery.sqlite").add([(record, rows[0].images["base"])])
+    assert pages.render("board", rows=rows, stored=[[(record, kept)]] * 4, best_of=1).count('alt="input: ') == 4
 
     side = PairSide(model="base", seed=3, scores={}, png=rows[0].images["base"].png)
     pair = Pair(token="", prompt=known[1].text, left=side, right=side)

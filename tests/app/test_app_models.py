@@ -16,16 +16,14 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from raftdiff.app.comparison import (
-    MAX_IMAGES,
-    ComparisonSettings,
-    create_archive,
-    find_best_by_reward,
-    generate_comparison,
-    parse_integers,
-)
+import raftdiff
+from raftdiff.app.archive import create_archive
+from raftdiff.app.comparison import find_best_by_reward, generate_comparison
 from raftdiff.app.device import Cancelled, DeviceQueue, QueueFullError, SessionRequests
+from raftdiff.app.messages import format_error
 from raftdiff.app.models import BASE, ImageSettings, LoraFile, ModelManager, ModelVariant
+from raftdiff.app.records import ImageRecord, LoraOrigin
+from raftdiff.app.settings import MAX_IMAGES, ComparisonSettings, parse_integers
 from raftdiff.config.schema import AdapterConfig, ModelConfig
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
@@ -33,7 +31,7 @@ from raftdiff.reward_models.function import FunctionReward
 from support.families.t5 import make_pixart_sigma
 from support.rounding import assert_different, assert_same
 from support.timeouts import HANG_TIMEOUT_S
-from support.tiny_app import write_lora
+from support.tiny_app import write_lokr, write_lora
 from support.tiny_models import make_flux, make_stable_diffusion_3
 from support.tiny_runs import ADAPTER_FILE, make_tiny_pipeline
 
@@ -142,6 +140,20 @@ def test_flux_t5_lora_is_unloaded_from_base(tmp_path):
     assert_different(base, generate_pixels(models, make_variant("t5")))
     models._cache.clear()  # generate the base model's image again
     assert_same(base, generate_pixels(models, make_variant()))
+
+
+@pytest.mark.integration
+def test_lokr_matches_its_merged_model_and_leaves_the_base(models, tmp_path):
+    file = write_lokr(tmp_path / "lokr.safetensors")
+    models.add_lora(LoraFile(name="lokr", path=file))
+    merged = make_tiny_pipeline()
+    raftdiff.load_lora(merged, str(file), 0.5)
+    reference = ModelManager(ModelConfig(path="tiny"), [models.loras["one"]], pipeline=merged)
+    mix = ModelVariant(name="mix", weights=(("lokr", 0.5), ("one", 1.0)))
+    assert_same(generate_pixels(models, mix), generate_pixels(reference, make_variant("one")))
+    assert_same(generate_pixels(models, make_variant("lokr", weight=0.5)), generate_pixels(reference, make_variant()))
+    assert_different(generate_pixels(reference, make_variant()), generate_with_stock_pipeline())
+    assert_same(generate_pixels(models, make_variant()), generate_with_stock_pipeline())
 
 
 def test_missing_or_mismatched_lora_is_rejected(tmp_path, models):
@@ -355,40 +367,65 @@ def test_link_restores_settings():
         prompts=("a red & blue circle?", "né 日本"),
         seeds=(3, 2**40),
         loras=("one", "two"),
-        mix={"one": 0.25, "a:b": -1.5},
+        mix={"one": 0.25, "two": 0.0, "a:b": -1.5},
         steps=7,
         guidance=1.5,
         height=64,
         best_of=4,
         rank_by="clip",
     )
-    assert ComparisonSettings.from_query(asked.to_query()) == asked
-    assert ComparisonSettings.from_query(ComparisonSettings(prompts=("a",)).to_query()) == ComparisonSettings(
-        prompts=("a",)
-    )
-    assert ComparisonSettings.from_query("") is None and ComparisonSettings.from_query("utm_source=x") is None
+    origins = {name: LoraOrigin(hash="0f") for name in asked.lora_names}
+    origins["two"] = LoraOrigin(hash="1a", run="a:b", round=4)
+    for record in (
+        ImageRecord(settings=asked, model="tiny@00", origins=origins, axes=("steps", "1, 2", "(none)", "")),
+        ImageRecord(settings=ComparisonSettings(prompts=("",))),
+    ):
+        assert ImageRecord.from_query(record.to_query()) == record
+    assert ImageRecord.from_query("") is None
+    assert ImageRecord.from_query("utm_source=x") is None
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("prompt", ["a {red|blue} (circle:1.2)", r"a \{red|blue\} \[cat|dog\] \(\(toy\)\)"])
+def test_record_of_each_image_gives_that_image(models, prompt):
+    mix = {"one": 0.5, "two": 0.0}
+    ranking = {"seeds": (2,), "best_of": 2, "rank_by": "brightness"}
+    asked = ComparisonSettings(prompts=(prompt,), loras=("one", "two"), strengths=mix, mix=mix, steps=2, **ranking)
+    *_, rows = generate_comparison(asked, models)
+    expected = ["a {red|blue} [cat|dog] ((toy))"] if "toy" in prompt else ["a red circle", "a blue circle"]
+    assert [row.prompt for row in rows] == expected
+    for name, image in rows[-1].images.items():
+        query = ImageRecord(settings=asked).for_image(rows[-1].prompt, image.sample.seed, name).to_query()
+        record = ImageRecord.from_query(query)
+        assert record.label.endswith(f"seed {image.sample.seed}")
+        [[again]] = generate_comparison(record.settings, models)
+        assert list(again.images.values())[-1].png == image.png
 
 
 @pytest.mark.parametrize(
     ("query", "message"),
     [
-        ("prompt=a&steps=9999", "steps: Input should be less than or equal to 150"),
-        ("prompt=a&seed=x", "this link: seeds.0: Input should be a valid integer"),
-        ("prompt=a&mix=9:one", "mix.one"),
-        ("prompt=" + "a" * 1001, "at most 1000 characters"),
+        ("prompt=a&steps=9999", "Steps: enter a number of 150 or less"),
+        ("prompt=a&seed=x", "Seeds: enter a whole number"),
+        ("prompt=a&mix=9:one", "Mix: enter a number of 2"),
+        ("prompt=" + "a" * 1001, "Prompts: enter at most 1,000 characters for each"),
         ("prompt=a&" * 2000, "the link is too long"),
-        ("prompt=a&width=99999", "width"),
-        ("&".join(f"prompt={i}" for i in range(17)), "at most 16 items"),
+        ("prompt=a&width=99999", "Width: enter a number of 2048 or less"),
+        ("&".join(f"prompt={i}" for i in range(17)), "Prompts: enter at most 16, not 17"),
+        ("prompt=a&lora=b&origin=../x::", "this value is not valid"),
+        ("prompt=a&axis=steps", "a grid has two settings"),
     ],
+    ids=range(9),
 )
 def test_link_with_invalid_settings_is_rejected(query, message):
-    with pytest.raises(ConfigError, match=message):
-        ComparisonSettings.from_query(query)
+    with pytest.raises(ConfigError) as raised:
+        ImageRecord.from_query(query)
+    assert message in format_error(raised.value)
 
 
 def test_too_many_images_and_unknown_names_are_rejected(models):
     with pytest.raises(ConfigError, match=f"at most {MAX_IMAGES}"):
-        ComparisonSettings.from_query("prompt=a&prompt=b&best_of=16" + "".join(f"&seed={i}" for i in range(16)))
+        ImageRecord.from_query("prompt=a&prompt=b&best_of=16" + "".join(f"&seed={i}" for i in range(16)))
     with pytest.raises(ConfigError, match="there is no LoRA named 'oen'; did you mean 'one'"):
         ComparisonSettings(prompts=("a",), loras=("oen",)).check(models)
     with pytest.raises(ConfigError, match="needs a reward to rank by"):

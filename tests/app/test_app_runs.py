@@ -22,13 +22,19 @@ import torch
 from raftdiff.app import grid
 from raftdiff.app.arena.arena import NUM_BLIND_VOTES, Arena
 from raftdiff.app.arena.votes import PairSide
-from raftdiff.app.comparison import ComparisonSettings, fill_image_settings, generate_comparison
+from raftdiff.app.comparison import generate_comparison
+from raftdiff.app.messages import reword
 from raftdiff.app.models import ImageSettings, LoraFile, ModelManager
+from raftdiff.app.origins import restore_record
+from raftdiff.app.records import ImageRecord
 from raftdiff.app.runs import RunFolder, RunIndex
+from raftdiff.app.settings import ComparisonSettings, fill_image_settings
 from raftdiff.app.state import AppConfig, AppState, load_app_state
 from raftdiff.app.tabs import pages
 from raftdiff.app.tabs.lora import LoraTab
+from raftdiff.app.training.templates import ConfigTemplates
 from raftdiff.app.training.votes import save_blind_test
+from raftdiff.app.voting import Voting
 from raftdiff.app.workspace import Workspace
 from raftdiff.assembly.build import build
 from raftdiff.config.formats import RUN_FORMAT
@@ -74,7 +80,8 @@ def copied_runs(runs, tmp_path) -> RunIndex:
 
 @pytest.fixture
 def tab(copied_runs, runs) -> LoraTab:
-    tab = LoraTab(Workspace(AppConfig(runs=copied_runs.folder, base=str(runs.parent / "model")), "cpu"))
+    workspace = Workspace(AppConfig(runs=copied_runs.folder, base=str(runs.parent / "model")), "cpu")
+    tab = LoraTab(workspace, Voting(workspace, ConfigTemplates(workspace.config, workspace.model)))
     with gr.Blocks():
         tab.build(gr.Button())
     return tab
@@ -94,13 +101,13 @@ def test_page_has_the_verdict_of_the_report(tab):
     assert run.result.verdict.summary in run.paths.report.read_text(encoding="utf-8")
     assert run.result.verdict.cautions
     for line in run.result.verdict.lines:
-        assert line in html.unescape(show(tab, "first"))
+        assert reword(line) in html.unescape(show(tab, "first"))
 
 
 @pytest.fixture
 def arena(tab) -> Arena:
     """An arena in which `first` has won its blind test 18 to 0, with two ties."""
-    loaded = tab.workspace.load()
+    loaded = tab.voting.open(tab.voting.find_latest())
     prompts = [Prompt(text=str(index)) for index in range(NUM_BLIND_VOTES)]
     arena = Arena(loaded.models, loaded.votes, prompts, loaded.settings, current_model="first")
     ids = [arena.models.compute_id(model) for model in (arena.current_model, arena.predecessor)]
@@ -126,7 +133,7 @@ def test_blind_votes_decide_the_verdict_everywhere_until_undone(tab, arena):
     assert evaluate_lora(paths.folder).verdict.kind == "healthy"
     assert score not in evaluate_lora(paths.folder, strength=0.5).verdict.message
 
-    arena.votes.undo(arena.votes.all()[0].token)
+    arena.votes.delete(arena.votes.all()[0])
     save_blind_test(arena)
     assert find_score() == [False, False, False]
 
@@ -286,15 +293,15 @@ def test_stage_and_time_left_reach_the_app(tab, monkeypatch, request):
 
 def test_selecting_a_model_frees_the_previous_one(tab, tmp_path):
     workspace = tab.workspace
-    workspace.load().generate_pair()
-    denoiser = weakref.ref(workspace.load().models.denoiser)
+    tab.voting.open(tab.voting.find_latest()).generate_pair()
+    denoiser = weakref.ref(workspace.load().denoiser)
     other = run_config(tmp_path, "other", save_model(tmp_path / "other"))
     workspace.select(other)
     assert denoiser() is None
-    assert workspace.load().votes.base == other.model.path
-    assert not workspace.load().models.loras
+    assert tab.voting.find_latest().base == other.model.path
+    assert not workspace.load().loras
     workspace.select(workspace.runs.open("first").config)
-    assert list(workspace.load().models.loras) == ["first"]
+    assert list(workspace.load().loras) == ["first"]
     workspace.config = replace(workspace.config, host="0.0.0.0")
     with pytest.raises(ConfigError, match="--base"):
         workspace.select(other)
@@ -305,7 +312,7 @@ def test_lowest_score_wins_if_the_run_has_a_negative_weight(copied_runs):
     config.paths.config.write_text(dump_saved_config(config))
     write_lora(copied_runs.folder / "other", seed=0)
     loras = [str(config.folder), str(copied_runs.folder / "other")]
-    models = Workspace(AppConfig(runs=copied_runs.folder, loras=loras), "cpu").load().models
+    models = Workspace(AppConfig(runs=copied_runs.folder, loras=loras), "cpu").load()
     settings = {"prompts": ("a cat",), "steps": 2}
     [rows] = generate_comparison(ComparisonSettings(**settings, seeds=(0, 1, 2, 3), loras=("other",)), models)
     gains = [row.images["other"].scores["jpeg"] - row.images["base"].scores["jpeg"] for row in rows]
@@ -331,7 +338,8 @@ def test_page_has_one_chart_once_that_has_two_points(copied_runs, tab):
 
 
 def test_list_of_loras_has_thumbnails(copied_runs, tab):
-    shutil.copytree(copied_runs.folder / "first", copied_runs.folder / "without-preview")
+    (shutil.copytree(copied_runs.folder / "first", copied_runs.folder / "without-preview") / "first.png").unlink()
+    shutil.rmtree(shutil.copytree(copied_runs.folder / "first", copied_runs.folder / "still-exporting") / "lora")
     assert re.findall(r'<img src="[^"]*run=([\w-]+)&sidecar=.png', show(tab, "first")) == ["first"]
 
 
@@ -486,6 +494,35 @@ def test_round_axis_of_grid_generates_with_each_checkpoint(runs):
     [exported] = generate((grid.SEED, "0"))
     assert_same(images.pop(RunIndex(runs).open("first").result.verdict.round - 1), exported)
     assert_different(images[0], exported)
+
+
+@pytest.mark.parametrize("query", ["prompt=a&mix=1:first+round+1", "prompt=a&lora=first-round-1"])
+def test_link_of_an_earlier_version_finds_its_round(tab, query):
+    restored = restore_record(tab.workspace, ImageRecord.from_query(query))
+    assert restored.problems == []
+    [name] = restored.record.settings.lora_names
+    assert tab.workspace.load().loras[name].path == tab.workspace.runs.open("first").paths.round_lora(1)
+
+
+def test_uploaded_lora_is_kept_while_it_is_recent_or_in_the_gallery(tab, tmp_path):
+    workspace = tab.workspace
+    [file] = write_lora(tmp_path / "upload", seed=0).glob("*.safetensors")
+    kept = workspace.load().loras[workspace.add_upload(file)].path
+    workspace.uploads.remove_unused(lambda weights_hash: False)
+    os.utime(kept.parent, (0, 0))
+    workspace.uploads.remove_unused(lambda weights_hash: weights_hash == workspace.load().hash_lora(file))
+    assert kept.read_bytes() == file.read_bytes()
+    workspace.uploads.remove_unused(lambda weights_hash: False)
+    assert not kept.exists()
+
+
+def test_first_project_adopts_the_runs_on_earlier_votes(copied_runs, runs, tab):
+    votes = {"algorithm": {"name": "dpo", "options": {"source": "offline"}}, "data": {"path": "votes.parquet"}}
+    config = run_config(copied_runs.folder, "first", runs.parent / "model", **votes)
+    config.paths.config.write_text(dump_saved_config(config))
+    assert tab.voting.open(tab.voting.find_latest()).current_model.name == "first"
+    assert tab.voting.open(tab.voting.start("another taste", [])).current_model.name == "base"
+    assert tab.voting.continue_from(copied_runs.open("first")).name == "first"
 
 
 def test_request_defaults_to_settings_of_the_run_that_trained_its_lora(copied_runs, runs):

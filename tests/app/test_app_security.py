@@ -45,6 +45,9 @@ from raftdiff.app.security import (
     read_credentials,
 )
 from raftdiff.app.server import AppConfig, serve
+from raftdiff.app.tabs.compare_form import MAX_SLIDERS
+from raftdiff.app.training.templates import ConfigTemplates
+from raftdiff.app.voting import Voting
 from raftdiff.app.workspace import Workspace
 from raftdiff.core.errors import ConfigError, StorageError
 from raftdiff.runtime.processes.interrupts import Interrupted
@@ -396,7 +399,8 @@ def test_exposed_app_has_no_event_that_trains_or_takes_a_model(runs, tmp_path):
             runs=tmp_path, base=str(runs.parent / "model"), host="0.0.0.0", allow_training=allow_training
         )
         with ExitStack() as stack:
-            page = server.build_page(Workspace(config, "cpu"), tmp_path, stack)
+            workspace = Workspace(config, "cpu")
+            page = server.build_page(Voting(workspace, ConfigTemplates(config, workspace.model)), tmp_path, stack)
         assert handlers & {function.name for function in page.fns.values()} == expected
 
 
@@ -431,19 +435,19 @@ def test_oversized_body_is_rejected(app):
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"prompts": ["a" * 1001]}, "at most 1000 characters"),
-        ({"prompts": [str(i) for i in range(17)]}, "at most 16 items"),
-        ({"prompts": []}, "at least 1 item"),
-        ({"prompts": ["a"], "steps": 10**9}, "less than or equal to 150"),
-        ({"prompts": ["a"], "height": 10**6}, "less than or equal to 2048"),
-        ({"prompts": ["a"], "seeds": list(range(17))}, "at most 16 items"),
-        ({"prompts": ["a"], "seeds": [-1]}, "greater than or equal to 0"),
-        ({"prompts": ["a"], "mix": {"first": 1e9}}, "less than or equal to 2"),
-        ({"prompts": ["a"], "mix": {"first": "nan"}}, "mix.first"),
+        ({"prompts": ["a" * 1001]}, "at most 1,000 characters"),
+        ({"prompts": [str(i) for i in range(17)]}, "at most 16"),
+        ({"prompts": []}, "at least 1"),
+        ({"prompts": ["a"], "steps": 10**9}, "150 or less"),
+        ({"prompts": ["a"], "height": 10**6}, "2048 or less"),
+        ({"prompts": ["a"], "seeds": list(range(17))}, "at most 16"),
+        ({"prompts": ["a"], "seeds": [-1]}, "0 or more"),
+        ({"prompts": ["a"], "mix": {"first": 1e9}}, "Mix: enter a number of 2"),
+        ({"prompts": ["a"], "mix": {"first": "nan"}}, "Mix: enter a number"),
         ({"prompts": ["a"], "loras": ["../../first"]}, "there is no LoRA named"),
         ({"prompts": ["a"], "loras": ["/etc/passwd"]}, "there is no LoRA named"),
         ({"prompts": ["a"], "path": "/etc/passwd"}, "unknown key 'path'"),
-        ({"prompts": [{"path": "/etc/passwd"}]}, "Input should be a valid string"),
+        ({"prompts": [{"path": "/etc/passwd"}]}, "Prompts: enter a text"),
     ],
 )
 def test_out_of_range_settings_are_rejected(client, settings, message):
@@ -556,7 +560,7 @@ def test_open_page_does_not_leak_memory(app):
     [refresh] = [function["id"] for function in page["dependencies"] if function["api_name"] == "_open"]
     counts = []
     for _ in range(4):
-        start_function(app, refresh, ["?prompt=a", [], None, None], "stays-open")
+        start_function(app, refresh, ["?prompt=a", "", None, None, [], *[1] * MAX_SLIDERS], "stays-open")
         assert b'"success":true' in read_events(app, "stays-open")
         counts.append(menus())
     assert counts[-1] <= counts[0]

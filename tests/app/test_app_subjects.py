@@ -8,15 +8,14 @@ import pytest
 
 from raftdiff.app.arena.arena import Arena
 from raftdiff.app.arena.votes import VoteStore
-from raftdiff.app.comparison import ComparisonSettings
 from raftdiff.app.grid import SEED, STEPS, plan_grid
 from raftdiff.app.models import ImageSettings, LoraFile, ModelManager
+from raftdiff.app.settings import ComparisonSettings
 from raftdiff.app.state import AppConfig
 from raftdiff.app.training.queue import TrainingQueue
 from raftdiff.app.training.templates import ConfigTemplates
-from raftdiff.app.training.votes import start_vote_run
+from raftdiff.app.training.votes import make_vote_run
 from raftdiff.assembly.build import build
-from raftdiff.config.loading import load_config
 from raftdiff.config.overrides import override_config
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.types import Prompt
@@ -48,8 +47,7 @@ def build_vote_run(folder: Path, model: ModelConfig, prompts: list[Prompt]) -> R
     arena.votes.record(arena.generate_pair().token, "left")
     vote_for_red(arena.votes, 49)
     queue = TrainingQueue(folder / "runs", ["cpu"])
-    name = start_vote_run(arena, ConfigTemplates(AppConfig(runs=queue.runs), model), queue)
-    config = load_config(queue.folder / name / "run.yaml")
+    config = make_vote_run(arena, ConfigTemplates(AppConfig(runs=queue.runs), model), queue, "votes")
     config.rewards[0].options["model"] = "shapes"
     return build(override_config(config, evaluation={"held_out_rewards": []}))
 

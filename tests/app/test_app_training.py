@@ -7,7 +7,10 @@ import os
 import re
 import time
 import weakref
+from dataclasses import replace
+from functools import reduce
 from multiprocessing.context import SpawnProcess
+from operator import getitem
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -20,7 +23,9 @@ from diffusers import DiffusionPipeline
 from safetensors.torch import save_file
 
 from raftdiff.app.arena.arena import Arena
+from raftdiff.app.arena.votes import PairSide
 from raftdiff.app.gallery import Gallery
+from raftdiff.app.messages import reword_advice
 from raftdiff.app.models import ImageSettings
 from raftdiff.app.runs import RunIndex
 from raftdiff.app.state import AppConfig
@@ -31,12 +36,14 @@ from raftdiff.app.training.estimate import Estimate
 from raftdiff.app.training.form import JUDGE, NO_TRIGGER
 from raftdiff.app.training.queue import TrainingQueue
 from raftdiff.app.training.templates import ConfigTemplates, get_goal
+from raftdiff.app.voting import Voting
 from raftdiff.app.workspace import Workspace
 from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import PRESETS_DIR, dump_saved_config, load_config, load_preset
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError
 from raftdiff.data.references import load_references
+from raftdiff.verdict.advice import format_settings, suggest_milder_run, suggest_more_training
 from support.references import BLUE, RED, read_training_captions, write_examples
 from support.tiny_app import replace_processes, save_model, vote_for_red, write_lora
 
@@ -44,10 +51,10 @@ from support.tiny_app import replace_processes, save_model, vote_for_red, write_
 def open_form(folder: Path, **options: Any) -> StartTab:
     """Build the start page, without loading a model."""
     config = AppConfig(runs=folder / "runs", **options)
-    workspace: Any = SimpleNamespace(
-        config=config, runs=RunIndex(config.runs), queue=TrainingQueue(config.runs, ["cpu"])
-    )
-    tab = StartTab(workspace, ConfigTemplates(config, ModelConfig()), folder)
+    queue = TrainingQueue(config.runs, ["cpu"])
+    workspace: Any = SimpleNamespace(config=config, runs=RunIndex(config.runs), queue=queue)
+    templates = ConfigTemplates(config, ModelConfig())
+    tab = StartTab(workspace, templates, Voting(workspace, templates), folder)
     with gr.Blocks() as page:
         tab.build(page, page.load(lambda: None))
     return tab
@@ -124,8 +131,45 @@ def test_folded_sections_name_what_they_hold(tab):
     assert avoid.endswith("(1)")
 
 
-def test_spaces_in_a_name_become_hyphens(tab):
-    assert tab._read_form(fill(tab, name=" Mushroom  v1")).name == "Mushroom-v1"
+@pytest.mark.parametrize(
+    ("typed", "name"),
+    [
+        (" Mushroom  v1", "Mushroom-v1"),
+        ("Anna's dog", "Annas-dog"),
+        ("../elsewhere", "elsewhere"),
+        ("Zoe\N{COMBINING DIAERESIS} & 猫", "Zoë-猫"),
+        ("aux.v2", "lora-aux.v2"),
+        ("\N{DOG}", "lora"),
+        ("1984", "1984"),
+        ("猫" * 100, "猫" * 50),
+    ],
+    ids=range(8),
+)
+def test_any_name_becomes_a_folder_name(tab, typed, name):
+    assert tab._read_form(fill(tab, name=typed)).name == name
+
+
+@pytest.mark.parametrize("suggest", [suggest_milder_run, suggest_more_training])
+def test_setting_that_advice_names_reaches_the_run(tab, suggest):
+    [(key, value)] = suggest(resolve(tab._read_form(fill(tab))), []).items()
+    advice = reword_advice(f"Start a new run with {format_settings({key: value})}.", is_from_votes=False)
+    label, text = re.search("“(.*?)” set to ([0-9.]*[0-9])", advice).groups()
+    [field] = [field for field in tab.settings.values() if field.label == label]
+    changed = tab._read_form(fill(tab) | {field: text}).model_dump()
+    assert reduce(getitem, key.split("."), changed) == pytest.approx(value)
+
+
+@pytest.mark.parametrize(
+    ("advice", "is_from_votes", "expected"),
+    [
+        ("Continue it with `raftdiff resume /my/runs/a --rounds 8`.", False, "Continue it with “Keep improving”."),
+        ("Measure it with `raftdiff evaluate /my/runs/a --seeds 8`.", False, "“Evaluation seeds” set to 8."),
+        ("Set `evaluation.min_diversity: 0.2`.", False, "no field for evaluation.min_diversity"),
+        ("Start a new run with `training.target_drift: 0.1`.", True, "vote on more pairs"),
+    ],
+)
+def test_advice_names_the_controls_of_the_page(advice, is_from_votes, expected):
+    assert expected in reword_advice(advice, is_from_votes=is_from_votes)
 
 
 @pytest.mark.parametrize(("algorithm", "is_used"), [("recommended", False), ("sft", False), ("raft", True)])
@@ -197,7 +241,7 @@ def test_checkpoint_takes_the_preset_of_its_family(tab, tmp_path):
         ({"model": "model.ckpt"}, "pickle"),
         ({"weights": "math:sqrt"}, "there is no reward"),
         ({"algorithm": "math:sqrt"}, "--allow-code"),
-        ({"name": "../elsewhere"}, "not a folder name"),
+        ({"algorithm.options.kl_weight": "much"}, "KL weight"),
         ({"goal": "photos", "captions": "[1]"}, "captions"),
         ({"rounds": "many"}, "rounds"),
         ({"reward": JUDGE}, "principle"),
@@ -243,7 +287,7 @@ def test_dropped_images_outlast_the_uploads(tmp_path):
     files = write_photos(tmp_path / "a") + write_photos(tmp_path / "b", BLUE)  # each name is there twice
     form = fill(tab, goal="photos", liked=files, disliked=write_photos(tmp_path / "c", (90, 90, 90)))
     tab._read_form(form)
-    assert not (tmp_path / "runs").exists()  # an estimate copies nothing
+    assert not (tmp_path / "runs" / ".examples").exists()  # an estimate copies nothing
     config = tab.uploads.keep(tab._read_form(form))
     for file in files:
         os.unlink(file)
@@ -259,7 +303,7 @@ def test_app_deletes_dropped_images_once_no_run_needs_them(tmp_path):
     examples = Path(config.references.path)
 
     def is_kept_by_next_app() -> bool:
-        StartTab(tab.workspace, tab.templates, tmp_path)
+        StartTab(tab.workspace, tab.templates, tab.voting, tmp_path)
         return examples.exists()
 
     assert is_kept_by_next_app()
@@ -356,6 +400,19 @@ def test_training_queue_is_serial_and_shared_between_apps(tmp_path, sleeping_pro
         queue.stop("third")
 
 
+def test_run_can_have_the_name_of_a_device(tmp_path, sleeping_processes):
+    (tmp_path / ".training").mkdir()
+    (tmp_path / ".training" / "cpu").write_text('["earlier", 1]')  # as 0.8.0 has left it
+    queue = TrainingQueue(tmp_path, ["cpu"])
+    queue.add(RunConfig(name="cpu", output=str(tmp_path)))
+    queue.start_next()
+    try:
+        assert list_queue(queue) == [("cpu", "cpu", None)]
+    finally:
+        queue.stop("cpu")
+        wait_for_device(queue)
+
+
 def test_training_process_gets_free_gpu(tmp_path, monkeypatch):
     script = f"import os; print(os.environ['CUDA_VISIBLE_DEVICES'], flush=True); {WAIT_FOR_STOP}"
     replace_processes(monkeypatch, script)
@@ -375,25 +432,68 @@ def test_training_process_gets_free_gpu(tmp_path, monkeypatch):
         wait_for_device(queue)
 
 
-@pytest.fixture
-def voting(tmp_path) -> VoteTab:
-    workspace = Workspace(AppConfig(runs=tmp_path / "runs", base=str(save_model(tmp_path / "model"))), "cpu")
-    workspace.load().settings = ImageSettings(steps=3, guidance=2.0)
-    workspace.vote_on(None, [f"picture {index}" for index in range(30)])
-    tab = VoteTab(workspace, ConfigTemplates(workspace.config, workspace.model), tmp_path)
+def open_vote_tab(config: AppConfig) -> VoteTab:
+    workspace = Workspace(config, "cpu")
+    tab = VoteTab(workspace, Voting(workspace, ConfigTemplates(config, workspace.model)))
     with gr.Blocks() as page:
         tab.build(page, gr.Button())
     return tab
 
 
+@pytest.fixture
+def voting(tmp_path) -> VoteTab:
+    tab = open_vote_tab(AppConfig(runs=tmp_path / "runs", base=str(save_model(tmp_path / "model"))))
+    tab.workspace.defaults = tab.workspace.defaults.model_copy(update={"steps": 3, "guidance": 2.0})
+    tab.voting.start("votes", [f"picture {index}" for index in range(30)])
+    return tab
+
+
+def open_arena(tab: VoteTab) -> Arena:
+    return tab.voting.open(tab.voting.find_latest(any_model=True))
+
+
 def train_on_votes(tab: VoteTab) -> RunConfig:
-    name = tab._train().rpartition("=")[2]
+    name = tab._train(tab.voting.find_latest().id).rpartition("=")[2]
     return load_config(tab.workspace.queue.folder / name / "run.yaml")
+
+
+def make_request() -> gr.Request:
+    return gr.Request(session_hash="one", cookies={})
+
+
+@pytest.mark.integration
+def test_project_keeps_its_model_prompts_and_settings_in_an_app_without_options(voting):
+    arena = open_arena(voting)
+    restarted = open_arena(open_vote_tab(AppConfig(runs=voting.workspace.config.runs)))
+    assert restarted.models.model == arena.models.model
+    assert restarted.prompts == arena.prompts
+    assert restarted.settings == ImageSettings(steps=3, guidance=2.0)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("were_typed", [True, False])
+def test_migrated_project_gets_the_prompts_that_were_voted_on(voting, were_typed):
+    workspace = voting.workspace
+    project = voting.voting.projects.create("migrated", workspace.model.path)
+    votes = voting.voting.get_votes(project)
+    prompt = "a typed prompt" if were_typed else workspace.prompts[3]
+    side = PairSide(model="base", seed=0, scores={}, png=b"")
+    votes.record(votes.issue(prompt, side, side, {}).token, "left")
+    assert open_arena(voting).prompts == ([prompt] if were_typed else workspace.prompts)
+
+
+@pytest.mark.integration
+def test_prompts_option_chooses_or_starts_the_project_with_these_prompts(voting, tmp_path):
+    (tmp_path / "prompts.txt").write_text("a fox\nan owl")
+    config = replace(voting.workspace.config, prompts=str(tmp_path / "prompts.txt"))
+    first, second = (open_arena(open_vote_tab(config)) for _ in range(2))
+    assert first.prompts == ["a fox", "an owl"]
+    assert first.votes.project == second.votes.project
 
 
 @pytest.mark.integration
 def test_votes_start_one_run_on_the_arena_prompts(voting):
-    arena = voting.workspace.refresh()
+    arena = open_arena(voting)
     vote_for_red(arena.votes, 30)
     with pytest.raises(DataError, match="20 more .*30 so far"):
         train_on_votes(voting)
@@ -418,9 +518,9 @@ def test_further_votes_continue_the_lora_and_test_it_against_its_predecessor(vot
         config.paths.config.write_text(dump_saved_config(config))
         config.paths.given_config.write_text(dump_saved_config(config))
         config.paths.metrics.touch()
-        return workspace.refresh()
+        return open_arena(voting)
 
-    vote_for_red(workspace.load().votes, 50)
+    vote_for_red(open_arena(voting).votes, 50)
     first = train_on_votes(voting)
     arena = finish(first)
     with pytest.raises(DataError, match="50 more"):
@@ -435,20 +535,20 @@ def test_further_votes_continue_the_lora_and_test_it_against_its_predecessor(vot
 
 @pytest.mark.integration
 def test_votes_on_a_single_prompt_take_more_seeds(voting):
-    voting.workspace.vote_on(None, ["a fox"])
-    vote_for_red(voting.workspace.load().votes, 50)
+    voting.voting.start("foxes", ["a fox"])
+    vote_for_red(open_arena(voting).votes, 50)
     config = train_on_votes(voting)
     assert (config.sampling.samples_per_prompt, config.evaluation.seeds_per_prompt) == (32, 16)
 
 
 @pytest.mark.integration
 def test_arena_reports_waiting_for_memory_during_training(voting, tmp_path):
-    voting.workspace.load().models.denoiser.register_forward_pre_hook(Mock(side_effect=torch.OutOfMemoryError))
-    request = gr.Request(session_hash="one")
+    voting.workspace.load().denoiser.register_forward_pre_hook(Mock(side_effect=torch.OutOfMemoryError))
+    project = voting.voting.find_latest()
     with pytest.raises(ConfigError, match="out of memory"):
-        list(voting._vote("left", "", "", "", request))
+        list(voting._vote("left", project.id, "", "", make_request()))
     voting.workspace.queue.add(RunConfig(output=str(tmp_path)))
-    *_, shown = voting._vote("left", "", "", "", request)
+    *_, shown = voting._vote("left", project.id, "", "", make_request())
     assert "Waiting for the training" in shown[voting.pair]
 
 
@@ -459,7 +559,7 @@ class ModelLoad(BaseException):
 @pytest.mark.integration
 def test_model_is_not_loaded_onto_a_gpu_that_trains(voting, tmp_path, monkeypatch):
     workspace = voting.workspace
-    compare = CompareTab(workspace, voting.templates, Gallery(tmp_path / "gallery.sqlite"), tmp_path)
+    compare = CompareTab(workspace, voting.voting.templates, Gallery(tmp_path / "gallery.sqlite"), tmp_path)
     with gr.Blocks() as page:
         compare.build(page, gr.Button())
     monkeypatch.setattr(DiffusionPipeline, "from_pretrained", Mock(side_effect=ModelLoad))
@@ -467,10 +567,10 @@ def test_model_is_not_loaded_onto_a_gpu_that_trains(voting, tmp_path, monkeypatc
     workspace.queue.add(RunConfig(name="busy", output=str(tmp_path)))
     workspace.make_room_for_training()
 
-    *_, shown = voting._open("", "", "", gr.Request(session_hash="one"))
+    *_, shown = voting._open("", "", "", make_request())
     assert "GPU is training" in shown[voting.pair]
-    voting._prefetch()
-    assert "GPU is training" in compare._open("", [], None, [])[compare.results]
+    voting._prefetch(voting.voting.find_latest().id)
+    assert "GPU is training" in compare._open("", "")[compare.results]
     restarted = Workspace(workspace.config, "mps")
     assert restarted.model == workspace.model
     workspace.queue.stop("busy")
@@ -483,7 +583,7 @@ def test_measuring_frees_the_gpu_first(voting, tmp_path, monkeypatch):
     tab = open_form(tmp_path)
     tab.workspace = voting.workspace
     tab.workspace.device = "cuda"
-    denoiser = weakref.ref(tab.workspace.load().models.denoiser)
+    denoiser = weakref.ref(tab.workspace.load().denoiser)
 
     def start_worker(process: SpawnProcess) -> None:
         assert denoiser() is None
@@ -505,8 +605,8 @@ def test_config_password_is_hidden_and_run_rejected(tmp_path):
 
 @pytest.mark.integration
 def test_text_reward_is_rejected_without_side_effects(voting, tmp_path):
-    tab = CompareTab(voting.workspace, voting.templates, None, tmp_path)
+    tab = CompareTab(voting.workspace, voting.voting.templates, Gallery(tmp_path / "gallery.sqlite"), tmp_path)
     tab.requests = voting.requests
     with pytest.raises(ConfigError, match="length scores texts"):
         tab._add_reward("length", gr.Request(session_hash="a"))
-    assert not voting.workspace.load().models.rewards
+    assert not voting.workspace.load().rewards

@@ -101,8 +101,8 @@ def test_raters_share_pairs_and_vote_once(votes):
 def test_votes_of_other_processes_are_read_once(votes):
     votes.record(issue(votes).token, "left")
     [first] = votes.all()
-    for base, choice in (("another", "tie"), ("shapes", "right")):
-        elsewhere = VoteStore(votes.path, base)
+    for project, choice in (("another", "tie"), ("shapes", "right")):
+        elsewhere = VoteStore(votes.path, project)
         elsewhere.record(issue(elsewhere).token, choice)
     assert [vote.choice for vote in votes.all()] == ["left", "right"] and votes.all()[0] is first
 
@@ -373,7 +373,7 @@ def test_export_has_pick_a_pic_columns(votes, tmp_path):
     for choice in CHOICES:
         votes.record(issue(votes, prompt=choice).token, choice)
     issue(votes)  # without a vote
-    assert votes.export(tmp_path / "preferences.parquet") == 2
+    (tmp_path / "preferences.parquet").write_bytes(votes.export())
     rows = {row["caption"]: row for row in pq.read_table(tmp_path / "preferences.parquet").to_pylist()}
     assert {name: row["label_0"] for name, row in rows.items()} == {"left": 1, "right": 0, "tie": 0.5, "bad": 0.5}
     assert rows["left"]["jpg_0"] == RED and rows["left"]["jpg_1"] == BLUE and rows["left"]["model_1"] == "demo@01"
@@ -387,14 +387,13 @@ def test_export_has_pick_a_pic_columns(votes, tmp_path):
     assert read["left"][0][0].float().mean() == 255 and read["right"][0][2].float().mean() == 255
 
 
-def test_export_without_winner_is_rejected(votes, tmp_path):
+def test_export_without_winner_is_rejected(votes):
     votes.record(issue(votes).token, "tie")
     with pytest.raises(DataError, match="no vote has a winner"):
-        votes.export(tmp_path / "preferences.parquet")
-    assert not (tmp_path / "preferences.parquet").exists()
+        votes.export()
 
 
-def test_votes_are_separated_by_model(votes, tmp_path):
+def test_votes_are_separated_by_project(votes, tmp_path):
     other = VoteStore(tmp_path / "votes.sqlite", "sdxl")
     other.record(issue(other).token, "left", "Ada")
     assert votes.all() == []
@@ -405,10 +404,10 @@ def test_votes_are_separated_by_model(votes, tmp_path):
 def test_undo_reopens_the_pair_for_its_rater_in_all_processes(votes):
     pair = issue(votes)
     for rater in ("Ada", "Ben"):
-        votes.record(pair.token, "left", rater)
+        votes.record(pair.token, "left", rater, browser=rater)
     assert len(votes.all()) == 2
-    elsewhere = VoteStore(votes.path, votes.base)
-    elsewhere.undo(pair.token, "Ben")
+    elsewhere = VoteStore(votes.path, votes.project)
+    elsewhere.delete(elsewhere.find_last_vote("Ben"))
     assert votes.find_open_pair(pair.token, "Ada") is None
     assert votes.find_open_pair(pair.token, "Ben") == pair
     elsewhere.record(pair.token, "right", "Ben")
@@ -491,10 +490,19 @@ def test_nearly_decided_blind_test_continues_and_counts_the_missing_votes(tmp_pa
 
 
 @pytest.mark.integration
+def test_named_rater_gets_shared_pairs_only_after_the_blind_test(tmp_path, votes, monkeypatch):
+    monkeypatch.setattr("raftdiff.app.arena.arena.SHARED_PAIR_PROBABILITY", 1.0)
+    arena = take_blind_test(tmp_path, votes, num_prompts=20, num_losses=0)
+    assert arena.next_pair("Ben") is not None
+    votes.delete(votes.all()[-1])
+    assert arena.next_pair("Ben") is None
+
+
+@pytest.mark.integration
 def test_votes_train_lora(votes, tmp_path):
     for i in range(4):
         votes.record(issue(votes, prompt=f"a red circle, {i}").token, "right" if i else "tie")
-    votes.export(tmp_path / "preferences.parquet")
+    (tmp_path / "preferences.parquet").write_bytes(votes.export())
     config = {
         "name": "from-votes",
         "output": str(tmp_path / "runs"),

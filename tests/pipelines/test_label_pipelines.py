@@ -19,8 +19,8 @@ from diffusers import (
 from diffusers.models.unets.unet_2d import UNet2DOutput
 from PIL import Image
 
-from raftdiff.app.comparison import ComparisonSettings
 from raftdiff.app.models import ImageSettings, LoraFile, ModelManager, ModelVariant
+from raftdiff.app.settings import ComparisonSettings
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Prompt

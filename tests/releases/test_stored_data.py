@@ -16,9 +16,12 @@ from safetensors.torch import load_file
 from write_archive import IMAGE, Crash, make_gray_sample
 
 import raftdiff
-from raftdiff.app.arena.votes import VOTES_FORMAT, VoteStore
-from raftdiff.app.comparison import ComparisonSettings
-from raftdiff.app.gallery import GALLERY_FORMAT, Gallery
+from raftdiff.app import gallery
+from raftdiff.app.arena import database
+from raftdiff.app.arena.projects import ProjectStore
+from raftdiff.app.arena.votes import VoteStore
+from raftdiff.app.records import ImageRecord
+from raftdiff.app.settings import ComparisonSettings
 from raftdiff.assembly.resolve import resolve
 from raftdiff.assembly.resumed_config import prepare_resume
 from raftdiff.config.formats import EARLIER_INPUT_SETTINGS, RUN_FORMAT
@@ -32,6 +35,7 @@ from raftdiff.loop.folder.migration import migrate_config
 from raftdiff.loop.reevaluation import find_migration_changes
 from raftdiff.reward_models.preferences.reward import PREFERENCE_FORMAT, PreferenceReward
 from raftdiff.storage.checkpoints import CheckpointManager
+from raftdiff.storage.database import Database
 from raftdiff.storage.learner_states import FORMAT_KEY
 from raftdiff.storage.manifests import publish_folder, read_meta
 from raftdiff.storage.metrics import read_finished_reports, read_metrics
@@ -319,26 +323,45 @@ def query(file: str, statement: str) -> list[tuple]:
         return connection.execute(statement).fetchall()
 
 
-def test_votes_open():
-    store = VoteStore(Path("votes.sqlite"), "shapes")
+def test_votes_become_a_project():
+    [project] = ProjectStore(Path("votes.sqlite")).all()
+    assert (project.name, project.base) == ("votes", "shapes")
+    store = VoteStore(Path("votes.sqlite"), project.id)
     [vote] = store.all()
     assert (vote.prompt, vote.left, vote.right, vote.choice) == ("a red circle", "base", "image", "right")
     assert (vote.rater, vote.left_scores, vote.right_scores) == ("rater", {"clip": 0.25}, {"clip": 0.75})
     assert store.next_unrated_pair("another rater").left.png.startswith(b"\x89PNG")
-    assert query("votes.sqlite", "PRAGMA user_version") == [(VOTES_FORMAT,)]
+    assert query("votes.sqlite", "PRAGMA user_version") == [(len(database.MIGRATIONS) + 1,)]
+
+
+@pytest.mark.parametrize(("file", "store"), [("votes.sqlite", ProjectStore), ("gallery.sqlite", gallery.Gallery)])
+def test_migrated_database_has_the_tables_of_a_new_one(file, store):
+    columns = "SELECT m.name, c.* FROM sqlite_master m, pragma_table_info(m.name) c ORDER BY 1, 2"
+    store(Path(file))
+    store(Path("new.sqlite"))
+    assert query(file, columns) == query("new.sqlite", columns)
+
+
+def test_migration_that_fails_halfway_changes_nothing():
+    content = query("votes.sqlite", "SELECT * FROM pairs")
+    migrations = [*database.MIGRATIONS, "DELETE FROM votes; SELECT * FROM missing"]
+    with pytest.raises(StorageError):
+        Database(Path("votes.sqlite"), database.SCHEMA, "votes", migrations=migrations)
+    assert query("votes.sqlite", "SELECT * FROM pairs") == content
+    test_votes_become_a_project()
 
 
 def test_gallery_opens():
-    gallery = Gallery(Path("gallery.sqlite"))
-    [image] = gallery.list_newest(9, favorites_only=True)
-    assert (image.prompt, image.seed, image.model, image.scores) == ("a red circle", 40, "base", {"clip": 0.5})
-    assert image.query == ComparisonSettings(prompts=("a red circle",), seeds=(40,)).to_query()
-    assert gallery.open(image.id)[1].startswith(b"\x89PNG")
-    assert query("gallery.sqlite", "PRAGMA user_version") == [(GALLERY_FORMAT,)]
+    images = gallery.Gallery(Path("gallery.sqlite"))
+    [image] = images.list_newest(9, "favorites")
+    assert (image.prompt, image.label, image.scores) == ("a red circle", "base, seed 40", {"clip": 0.5})
+    assert ImageRecord.from_query(image.query).settings == ComparisonSettings(prompts=("a red circle",), seeds=(40,))
+    assert images.read_png(image.id).startswith(b"\x89PNG")
+    assert query("gallery.sqlite", "PRAGMA user_version") == [(len(gallery.MIGRATIONS) + 1,)]
 
 
 def test_database_of_a_later_format_is_left_unchanged():
-    query("votes.sqlite", f"PRAGMA user_version = {VOTES_FORMAT + 1}")
+    query("votes.sqlite", f"PRAGMA user_version = {len(database.MIGRATIONS) + 2}")
     content = Path("votes.sqlite").read_bytes()
     with pytest.raises(StorageError, match="upgrade raftdiff"):
         VoteStore(Path("votes.sqlite"), "shapes")

@@ -21,10 +21,12 @@ from unittest.mock import patch
 import torch
 
 import raftdiff
+from raftdiff.app.arena.projects import ProjectStore
 from raftdiff.app.arena.votes import PairSide, VoteStore
-from raftdiff.app.comparison import ComparisonSettings
 from raftdiff.app.gallery import Gallery
 from raftdiff.app.models import GeneratedImage
+from raftdiff.app.records import ImageRecord
+from raftdiff.app.settings import ComparisonSettings
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.functional.preferences import Preference
 from raftdiff.principles import Principle
@@ -104,13 +106,13 @@ def make_gray_sample(level: int, prompt: str = "a red circle") -> Sample:
 def write_databases() -> None:
     """Write a vote on a pair, and an image of the gallery that is a favorite."""
     dark, light = (GeneratedImage(sample=make_gray_sample(level), scores={"clip": 0.5}) for level in (40, 200))
-    votes = VoteStore(Path("votes.sqlite"), "shapes")
+    votes = VoteStore(Path("votes.sqlite"), ProjectStore(Path("votes.sqlite")).create("votes", "shapes").id)
     left = PairSide(model="base", seed=40, scores={"clip": 0.25}, png=dark.png)
     right = PairSide(model="image", seed=200, scores={"clip": 0.75}, png=light.png)
     votes.record(votes.issue("a red circle", left, right, {"steps": 5}).token, "right", "rater")
     gallery = Gallery(Path("gallery.sqlite"))
-    gallery.add([("base", ComparisonSettings(prompts=("a red circle",), seeds=(40,)), dark)])
-    gallery.toggle_favorite(gallery.list_newest(1)[0].id)
+    [image] = gallery.add([(ImageRecord(settings=ComparisonSettings(prompts=("a red circle",), seeds=(40,))), dark)])
+    gallery.set_favorite(image.id, True)
 
 
 def write_preference_models() -> Mapping[str, list[float]]:

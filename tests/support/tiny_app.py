@@ -17,7 +17,9 @@ from typing import Any
 import pytest
 import torch
 from PIL import Image
+from safetensors.torch import save_file
 
+from raftdiff.app.arena.projects import ProjectStore
 from raftdiff.app.arena.votes import PairSide, Vote, VoteStore
 from raftdiff.assembly.build import build
 from raftdiff.config.schema import AdapterConfig, RunConfig
@@ -78,9 +80,32 @@ def write_lora(folder: Path, seed: int, header: dict[str, str] | None = None) ->
     return folder
 
 
+def write_lokr(file: Path) -> Path:
+    """Write a random LoKr for the tiny pipeline, as LyCORIS does."""
+    generator = torch.Generator().manual_seed(0)
+    state = {}
+    for name, layer in make_tiny_pipeline().unet.named_modules():
+        if name.endswith("to_v"):
+            key = f"lora_unet_{name.replace('.', '_')}"
+            state[f"{key}.lokr_w1"] = torch.randn(2, 2, generator=generator)
+            state[f"{key}.lokr_w2"] = torch.randn([size // 2 for size in layer.weight.shape], generator=generator)
+            state[f"{key}.alpha"] = torch.tensor(1.0)
+    save_file(state, file)
+    return file
+
+
+def open_votes(runs: Path, name: str) -> VoteStore:
+    """The votes of the project with a name, in a folder of runs."""
+    projects = ProjectStore(runs / "votes.sqlite")
+    [project] = [project for project in projects.all() if project.name == name]
+    return VoteStore(projects.path, project.id)
+
+
 def read_votes(runs: Path, model: Path) -> list[Vote]:
-    """The votes on the images of a model, in a folder of runs."""
-    return VoteStore(runs / "votes.sqlite", str(model)).all()
+    """The votes of all projects on a model, in a folder of runs."""
+    projects = ProjectStore(runs / "votes.sqlite")
+    stores = [VoteStore(projects.path, project.id) for project in projects.all() if project.base == str(model)]
+    return [vote for store in stores for vote in store.all()]
 
 
 def find_free_port() -> int:
@@ -97,6 +122,30 @@ def serve_app(runs: Path, **settings: Any) -> Iterator[str]:
     with ExitStack() as stack:
         _, url = start(AppConfig(runs=runs, port=find_free_port(), **settings), stack, log=lambda text: None)
         yield url
+
+
+class RestartableApp(ExitStack):
+    """The app on a port that it keeps. Use it as a context manager."""
+
+    def __init__(self, runs: Path, **settings: Any):
+        super().__init__()
+        self._settings = {"runs": runs, "port": find_free_port(), **settings}
+        self._start()
+
+    def _start(self, **changes: Any) -> None:
+        from raftdiff.app.server import AppConfig, start
+
+        blocks, self.url = start(AppConfig(**self._settings | changes), self, log=lambda text: None)
+        self.workspace = next(each.fn.__self__.workspace for each in blocks.fns.values() if each.name == "_vote")
+
+    def restart(self, page: Any, **changes: Any) -> None:
+        """Start the app again, possibly with other options, and open the URL of a browser's page again."""
+        url = page.url
+        page.goto("about:blank")
+        self.close()
+        self._start(**changes)
+        page.goto(url)
+        page.wait_for_selector("body[data-tab]")
 
 
 def serve_process(runs: Path, base: Path, port: int, **environment: str) -> subprocess.Popen:

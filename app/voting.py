@@ -1,0 +1,191 @@
+"""Start, find and open the projects of votes, each with its own model, prompts and LoRA."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import count
+
+from raftdiff.app.arena.arena import Arena
+from raftdiff.app.arena.database import VOTES_FILE
+from raftdiff.app.arena.projects import Project, ProjectSetup, ProjectStore
+from raftdiff.app.arena.votes import VoteStore
+from raftdiff.app.training.form import make_run_name
+from raftdiff.app.training.templates import ConfigTemplates, get_goal
+from raftdiff.app.training.votes import make_vote_run
+from raftdiff.config.schema import ModelConfig
+from raftdiff.core.errors import ConfigError
+from raftdiff.core.layout import RunPaths
+from raftdiff.workflows.runs import resolve_run_folder
+
+from .models import BASE, ModelManager
+from .runs import RunFolder
+from .state import is_same_model, is_same_path
+from .workspace import Workspace
+
+FIRST_NAME = "votes"  # of a project that was started without the form
+
+
+class Voting:
+    """The projects in the app's folder of runs."""
+
+    def __init__(self, workspace: Workspace, templates: ConfigTemplates):
+        self.workspace = workspace
+        self.templates = templates
+        self.projects = ProjectStore(workspace.runs.folder / VOTES_FILE)
+        self._votes: dict[str, VoteStore] = {}
+
+    def get_votes(self, project: Project) -> VoteStore:
+        """Return the votes of a project, without loading its model."""
+        if project.id not in self._votes:
+            self._votes[project.id] = VoteStore(self.projects.path, project.id)
+        return self._votes[project.id]
+
+    def make_unique_name(self, name: str) -> str:
+        """Return `name`, with a suffix such as `-2` if a project or a run already has it."""
+        taken = {make_run_name(project.name) for project in self.projects.all()} | set(self.workspace.list_run_names())
+        candidates = (name if number == 1 else f"{name}-{number}" for number in count(1))
+        return next(candidate for candidate in candidates if candidate not in taken)
+
+    def start(self, name: str, prompts: Sequence[str]) -> Project:
+        """Start a project on the selected model. Without prompts, it gets those of the model.
+
+        Raises:
+            ConfigError: another project has this name.
+        """
+        if any(make_run_name(project.name) == make_run_name(name) for project in self.projects.all()):
+            raise ConfigError(f"There is already a project named “{name}”. Continue it under Vote, or rename this one.")
+        model = self.workspace.model
+        return self.projects.create(name, model.path, ProjectSetup(model=model, prompts=tuple(prompts)))
+
+    def continue_from(self, run: RunFolder) -> Project:
+        """Let further votes be on the LoRA of a run, and return its project. A run from elsewhere gets a new one."""
+        self.workspace.select(run.config)
+        projects = [project for project in self.projects.all() if self._has_selected_model(project)]
+        project = next((project for project in projects if run.name in project.runs), None)
+        project = project or next((project for project in projects if project.setup is None), None)
+        if project is None:
+            setup = ProjectSetup(model=self.workspace.model, prompts=_list_prompts(run))
+            return self.projects.create(run.name, setup.model.path, setup, [run.name])
+        project = replace(project, runs=[*(name for name in project.runs if name != run.name), run.name])
+        self.projects.save(project)
+        return project
+
+    def find_latest(self, *, any_model: bool = False) -> Project:
+        """Return the last used project that has the selected model and the prompts of `--prompts`, or start one.
+
+        Args:
+            any_model: whether to take the last one of any model, as long as nobody has chosen a model.
+        """
+        workspace = self.workspace
+        config = workspace.config
+        with workspace.lock:
+            projects = self.projects.all()
+            if projects and any_model and config.can_train and not (workspace.has_chosen_model or config.prompts):
+                return projects[0]
+            projects = [project for project in projects if self._has_selected_model(project)]
+            if config.prompts:
+                workspace.load()
+                projects = [each for each in projects if set(self._choose_prompts(each)) == set(workspace.prompts)]
+            if projects:
+                return projects[0]
+            return self.projects.create(self.make_unique_name(FIRST_NAME), workspace.model.path)
+
+    def open(self, project: Project) -> Arena:
+        """Load the model of a project and its newest LoRA, and return its arena. Callers must not keep that.
+
+        Raises:
+            DeviceBusyError: a run needs the GPU.
+            RaftdiffError: the model cannot be selected or loaded.
+        """
+        workspace = self.workspace
+        with workspace.lock:
+            if not self._has_selected_model(project):
+                model = project.setup.model if project.setup else ModelConfig(path=project.base)
+                workspace.select(self.templates.find_for_model("reward", model))
+            models = workspace.refresh()
+            project = self._complete(self.projects.get(project.id))
+            self.projects.save(project)
+            assert project.setup and project.setup.settings
+            current, predecessor = self._find_loras(project, models)
+            arena = workspace.arenas.get(project.id)
+            if arena is None or arena.current_model.name != current:
+                arena = workspace.arenas[project.id] = Arena(
+                    models,
+                    self.get_votes(project),
+                    [models.build_prompt(text) for text in project.setup.prompts],
+                    project.setup.settings,
+                    current_model=current,
+                    predecessor=predecessor,
+                )
+            return arena
+
+    def get_arena(self, project: Project) -> Arena:
+        """Like `open`, but without looking for new LoRAs if the project is open already."""
+        return self.workspace.arenas.get(project.id) or self.open(project)
+
+    def train(self, project_id: str) -> str:
+        """Queue a run on the votes of a project, unless one is under way, and return its name. See `make_vote_run`."""
+        queue = self.workspace.queue
+        with self.workspace.lock:
+            project = self.projects.get(project_id)
+            if active := [name for name in queue.list_active() if name in project.runs]:
+                return active[0]
+            arena = self.open(project)
+            project = self.projects.get(project_id)  # which opening may have completed
+            name = queue.make_unique_name(make_run_name(project.name))
+            config = make_vote_run(arena, self.templates, queue, name)
+            self.projects.save(replace(project, runs=[*project.runs, name]))
+            queue.add(config)
+            return name
+
+    def _has_selected_model(self, project: Project) -> bool:
+        if project.setup is None:
+            return is_same_path(project.base, self.workspace.model.path)
+        return is_same_model(project.setup.model, self.workspace.model)
+
+    def _complete(self, project: Project) -> Project:
+        """Fill in what a project has left to the loaded model. One without a setup adopts the earlier runs on votes."""
+        workspace = self.workspace
+        if project.setup and project.setup.settings:
+            return project
+        prompts = self._choose_prompts(project)
+        if project.setup is None and (runs := self._list_unowned_runs(project)):
+            names = [run.name for run in reversed(runs) if run.name not in project.runs]
+            project = replace(project, name=re.sub(r"-\d+$", "", runs[0].name), runs=[*names, *project.runs])
+        setup = ProjectSetup(model=workspace.model, prompts=prompts, settings=workspace.defaults.image_settings)
+        return replace(project, setup=setup)
+
+    def _list_unowned_runs(self, project: Project) -> list[RunFolder]:
+        """List the finished runs on votes that belong to no other project, the newest first."""
+        owned = {name for other in self.projects.all() if other.id != project.id for name in other.runs}
+        runs = self.workspace.list_finished_runs()
+        return [run for run in runs if get_goal(run.config) == "votes" and run.name not in owned]
+
+    def _choose_prompts(self, project: Project) -> tuple[str, ...]:
+        """Return the prompts of a project. Without a setup, those of its votes and runs show whether any were typed."""
+        defaults = tuple(self.workspace.prompts)
+        if project.setup:
+            return project.setup.prompts or defaults
+        used = [vote.prompt for vote in self.get_votes(project).all()]
+        if not self.workspace.config.prompts:
+            used += [text for run in self._list_unowned_runs(project)[:1] for text in _list_prompts(run)]
+        is_default = all(text.endswith(defaults) for text in used)  # a trigger may stand in front
+        return defaults if is_default else tuple(dict.fromkeys(used))
+
+    def _find_loras(self, project: Project, models: ModelManager) -> tuple[str, str]:
+        """Return the names of the model to vote on, and of the one from which that was trained."""
+        runs = {run.name: run for run in self.workspace.list_finished_runs()}
+        run = next((runs[name] for name in reversed(project.runs) if name in runs), None)
+        if run is None:
+            return BASE, BASE
+        init_from = run.given_config.adapter.init_from
+        predecessor = models.find_lora_name(RunPaths(resolve_run_folder(init_from)).lora) if init_from else None
+        return models.find_lora_name(run.paths.lora) or BASE, predecessor or BASE
+
+
+def _list_prompts(run: RunFolder) -> tuple[str, ...]:
+    """List the prompts that stand in the configuration of a run."""
+    sources = (run.config.prompts.source, run.config.evaluation.prompts)
+    return tuple(text for source in sources if isinstance(source, list) for text in source)

@@ -37,7 +37,7 @@ NUM_OPEN_PROMPTS = 48  # held out, without a background
 NUM_NAMED_PROMPTS = 10  # held out, with one
 TOY_RANGE = (0.14, 0.26)
 PHOTO_RANGE = (0.4, 0.6)
-ANIMAL_IDS = "0-397"  # of ImageNet
+ANIMAL_IDS = list(range(398))  # of ImageNet
 VEHICLE_IDS = [index for name in ("airplane", "car", "ship", "truck") for index in IMAGENET_IDS[name]]
 COLUMNS = ["model", "seed", "round", "images", "base", "LoRA", "named backgrounds", "right", "verdict"]
 
@@ -61,11 +61,13 @@ class VehicleOrAnimal(ClassReward):
     classes = ("vehicle", "animal")
 
     def __init__(self) -> None:
-        self._groups = [ClassifierReward(VIT, [*VEHICLE_IDS]), ClassifierReward(VIT, [ANIMAL_IDS])]
+        self._vit = ClassifierReward(VIT, [*VEHICLE_IDS])
+        self.models = self._vit.models
 
     def classify(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Compare the total probabilities of the two groups. See `ClassReward.classify`."""
-        prob_BC = torch.stack([group.score(samples) for group in self._groups], dim=1)
+        prob_BL = self._vit.predict(samples)
+        prob_BC = torch.stack([prob_BL[:, ids].sum(1) for ids in (VEHICLE_IDS, ANIMAL_IDS)], dim=1)
         return prob_BC / prob_BC.sum(1, keepdim=True)
 
 

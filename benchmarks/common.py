@@ -123,9 +123,9 @@ def run_or_resume(config: RunConfig, rewards: Mapping[str, Reward] | None = None
         config, resolve_device(config, build_accelerator(config)), reward_objects=rewards or {}, allow_code=True
     )
     begun = (config.folder / "config.yaml").exists()
-    unbounded = {"budget": None}  # a run may resume with a larger budget
     saved_config = resolve(load_saved_config(config.paths.config)) if begun else config
-    if diff_configs(saved_config.model_copy(update=unbounded), config.model_copy(update=unbounded)):
+    extended = {"budget": config.budget, "rounds": max(config.rounds, saved_config.rounds)}  # as a run may resume
+    if diff_configs(saved_config.model_copy(update=extended), config):
         raise SystemExit(f"{config.folder} holds a run with other settings; remove it, or choose another --output")
     with TimingDisplay(console, config) as display:
         display.log(f"{config.name}:")

@@ -84,13 +84,17 @@ class ClassifierReward(ClassReward):
         return list_encoder_sizes(options["model"])
 
     @torch.no_grad()
-    def classify(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Sum the probabilities of the labels, and those of all other classes. See `ClassReward.classify`."""
+    def predict(self, samples: Sequence[Sample]) -> torch.Tensor:
+        """Return the probability of each of the model's L classes, float32 [B, L] on the CPU."""
         pixels = torch.stack([self._preprocess(outputs.get_pixels(sample)) for sample in samples])
         logits = []
         for batch in pixels.split(self._batch_size):
             logits.append(self.model(batch.to(self._device, self.model.dtype)).logits)
-        prob_BL = torch.cat(logits).float().softmax(1).cpu()
+        return torch.cat(logits).float().softmax(1).cpu()
+
+    def classify(self, samples: Sequence[Sample]) -> torch.Tensor:
+        """Sum the probabilities of the labels, and those of all other classes. See `ClassReward.classify`."""
+        prob_BL = self.predict(samples)
         prob_B = (_keep_top1(prob_BL) if self._top1 else prob_BL)[:, self._class_ids].sum(1)
         return torch.stack([prob_B, 1 - prob_B], dim=1)
 

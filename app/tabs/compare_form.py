@@ -66,7 +66,8 @@ class CompareForm:
     def build_sliders(self) -> None:
         """Add the sliders, and the events within the form. Call it after `build_fields`."""
         with gr.Row(elem_id="rd-mix"):
-            style: EventOptions = {"step": 0.05, "min_width": 260, "visible": False}
+            # Gradio's reset button would go back to the first strength shown, and without new images.
+            style: EventOptions = {"step": 0.05, "min_width": 260, "visible": False, "buttons": []}
             self.weights = [gr.Slider(-2, 2, 1, elem_id=f"rd-weight-{i}", **style) for i in range(MAX_SLIDERS)]
         self.fields: list[Value] = [self.prompts, self.seeds, self.loras, self.trigger, self.mix, *self.weights]
         self.fields += [self.steps, self.guidance, self.width, self.height, self.best_of, self.rank_by]

@@ -109,14 +109,11 @@
     button.click();
   }, true);
 
-  // Gradio reports the release of a slider only for the pointer, so its keys and its reset button count as one.
-  const release = (input) => input.dispatchEvent(new PointerEvent("pointerup", {bubbles: true}));
-  document.addEventListener("click", ({target}) => {
-    const slider = target.closest("#rd-mix button")?.closest("[id^=rd-weight]");
-    if (slider) setTimeout(release, 0, slider.querySelector("input[type=range]"));
-  });
+  // Gradio reports the release of a slider only for the pointer, so keys that move it count as one.
   document.addEventListener("keyup", (event) => {
-    if (event.target.matches("#rd-mix input") && /^(Arrow|Page|Home|End|Enter)/.test(event.key)) release(event.target);
+    if (event.target.matches("#rd-mix input") && /^(Arrow|Page|Home|End|Enter)/.test(event.key)) {
+      event.target.dispatchEvent(new PointerEvent("pointerup", {bubbles: true}));
+    }
   });
 
   // The unsent settings of Compare. A link has its own, unless the page on which they were typed is reloaded.

@@ -299,8 +299,7 @@ def test_sliders_images_and_url_agree(app, visit, tmp_path):
     app.restart(page)
     assert read_images(page) == images
     check("0.9")
-    page.locator("#rd-weight-0").get_by_role("button").click()  # resets it
-    expect(page.locator("#rd-board .label").nth(1)).to_contain_text("strength 1,")
+    expect(page.locator("#rd-weight-0 button")).to_have_count(0)  # a reset would leave the images as they are
 
 
 @pytest.mark.slow

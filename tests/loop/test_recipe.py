@@ -425,4 +425,6 @@ def test_plan_counts_the_probe_and_the_full_size(tmp_path):
     run, _ = make_scripted_run(tmp_path, [0, 1, 2, 3], evaluation=evaluation, training=training)
     result = run_rounds(run)
     plan = build_static_plan(run.config, run.algorithm, counts=InputCounts(len(run.prompts), len(run.held_out), 0))
-    assert plan.total_passes == sum(cost.passes for report in result.reports for cost in report.costs)
+    [many_seeds] = [cost for cost in result.reports[-1].costs if cost.stage == "preview"]  # for the report
+    passes = sum(cost.passes for report in result.reports for cost in report.costs)
+    assert plan.total_passes == passes - many_seeds.passes

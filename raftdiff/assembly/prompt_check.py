@@ -66,7 +66,7 @@ def load_prompt_check(
     except RaftdiffError as error:
         errors[PROMPT_CHECK] = str(error)
     if errors := all_gather(errors):
-        display.log(f"whether images follow their prompts will not be checked: {errors[PROMPT_CHECK]}")
+        display.log(f"the prompt check is skipped, because its model is missing: {errors[PROMPT_CHECK]}")
         return PromptCheck([], has_failed=True)
     return PromptCheck(rewards)
 

@@ -74,7 +74,8 @@ def test_evaluate_compares_lora_with_its_base_on_other_prompts(finished_run):
     before = (finished_run / "metrics.jsonl").read_bytes()
     result = run_cli("evaluate", finished_run, "--prompts", "shapes:bare/3", "--seeds", 2, "--guidance", 1, 2)
     assert result.code == 0, result.err
-    assert "jpeg" in result.out and "not trained on" not in result.out and "guidance scale 2" in result.out
+    assert "jpeg" in result.out and "guidance scale 2" in result.out
+    assert {line.split()[0] for line in result.out.splitlines() if "not trained on" in line} == {"prompt-check"}
     assert (finished_run / "metrics.jsonl").read_bytes() == before
     assert "Round 1 is " in result.out
     assert "prompts of other kinds" not in result.out

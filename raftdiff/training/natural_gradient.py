@@ -26,7 +26,7 @@ from raftdiff.runtime.processes.sharding import should_shard
 from raftdiff.storage.sample_shards import read_examples
 
 from .batches import RoundBatches, make_generator
-from .colors import choose_kept_fractions, match_colors, stress_colors
+from .colors import ColorMatcher, stress_colors
 from .drift import DriftMeter
 from .gradients import GradientComputer, is_finite
 from .kfac import Kfac, find_lora_sites
@@ -43,7 +43,7 @@ NUM_FIRST_FISHER_UPDATES = 4  # before the first step. Later rounds have one
 # the prediction from moving until they are no longer linear.
 LAYER_DAMPING = 3e-3
 MIN_TRAINED_QUANTILE = 0.25  # of `balanced`. Lower noise levels give mostly noise, but the Fisher matrix covers them
-FULL_ROUND_EXAMPLES = 16  # fewer are less evidence, and get that fraction of the drift
+FULL_ROUND_EXAMPLES = 8  # fewer are less evidence, and get that fraction of the drift
 INITIAL_LENGTH = 0.01  # of a step with a drift of 1, in the Fisher norm, before the first measurement
 DRIFT_TOLERANCE = 1.25  # the line search ends within this factor of its target, which is 12% in the length
 LIMIT_MARGIN = 0.95  # of the limit, at which shrinking aims, so that one measurement usually confirms it
@@ -76,18 +76,18 @@ class NaturalGradient(RoundOptimizer):
         self._kfac = Kfac(sites, policy.device)
         self._sum = [torch.zeros(site.weight_B.shape[:2], device=policy.device) for site in sites]
         self._unit_length = INITIAL_LENGTH
-        self._kept_colors_F = torch.ones(1)
+        self._colors = ColorMatcher()
 
     def start_round(self, batches: RoundBatches, *, resumes: bool) -> None:
         """Update the Fisher matrix, and measure the colors of the pairs. See `RoundOptimizer.start_round`."""
         if not resumes:
             for index in range(count_fisher_updates(is_first_step=not self._weights.num_updates)):
                 self._update_fisher(batches, index)
-        self._kept_colors_F = choose_kept_fractions(read_examples([example])[0] for example in batches.examples)
+        self._colors.prepare_round(read_examples([example])[0] for example in batches.examples)
 
     def train_batch(self, batches: RoundBatches, index: int, schedule: Schedule) -> dict[str, float]:
         """Add the gradient of a batch to the round's, at a norm that does not depend on its noise levels."""
-        rows = [match_colors(row, self._kept_colors_F) for row in read_examples(batches[index])]
+        rows = [self._colors.match(row) for row in read_examples(batches[index])]
         width = (self._policy.max_stable_quantile - MIN_TRAINED_QUANTILE) / len(batches)
         low = MIN_TRAINED_QUANTILE + index * width
         metrics = self._gradients.compute_batch(rows, batches.round, index, band=(low, low + width), updates=0)
@@ -207,8 +207,9 @@ class NaturalGradient(RoundOptimizer):
         return tensors | {f"gradient.{index}": value for index, value in enumerate(self._sum)}
 
     def get_numbers(self) -> dict[str, float]:
-        """Return where the next line search starts. See `RoundOptimizer.get_numbers`."""
-        return {"unit_length": self._unit_length}
+        """Return where the next line search starts, and the first round's colors. See `RoundOptimizer.get_numbers`."""
+        colors = {f"color.{index}": value for index, value in enumerate(self._colors.first_colors.tolist())}
+        return {"unit_length": self._unit_length} | colors
 
     def load_state(self, tensors: Mapping[str, torch.Tensor], numbers: Mapping[str, float]) -> None:
         """Restore the state. See `RoundOptimizer.load_state`."""
@@ -218,6 +219,8 @@ class NaturalGradient(RoundOptimizer):
         for name, tensor in own_tensors.items():
             tensor.copy_(tensors[name])
         self._unit_length = numbers["unit_length"]
+        num_colors = sum(name.startswith("color.") for name in numbers)
+        self._colors.first_colors = torch.tensor([numbers[f"color.{index}"] for index in range(num_colors)])
         self._kfac.invert()
 
 

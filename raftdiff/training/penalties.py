@@ -4,9 +4,11 @@ RAFT ranks by r - beta log(p / p_reference) (arXiv 2304.06767, section 3.3). The
 depends on the model, so only its standard score within the prompt is used. The spread of a true log-ratio grows like
 the root of the KL divergence, for which the total drift stands in:
 
-    penalty = kl_weight * sqrt(total drift) * std(r) * standard score of the log-ratio
+    penalty = kl_weight * sqrt(total drift) * std(r) * max(1, correlation / 0.4) * standard score of the log-ratio
 
-The penalty thus starts at 0, which lets a weak signal through, and grows until it balances the reward.
+The penalty thus starts at 0, which lets a weak signal through, and grows until it balances the reward. The correlation
+is that of the reward with the log-ratio. It is high for a reward that is easy to raise, which would otherwise pull the
+model much further than one that is hard to raise.
 """
 
 from __future__ import annotations
@@ -23,8 +25,10 @@ from raftdiff.config.recipes import KL_WEIGHT
 from raftdiff.core.types import Group, ScoredSample
 from raftdiff.functional.selection import reward_key
 
-# Of the total drift, at the default `kl_weight`. The noise of the steps adds up to it despite the penalty.
-DEFAULT_DRIFT_LIMIT = 0.5
+STRONG_CORRELATION = 0.4  # from here on, the default penalty balances every reward at a total drift of (0.4 / 0.6)^2
+# Of the total drift, at the default `kl_weight`. The noise of the steps adds up to it despite the penalty. A lower
+# limit would shrink the LoRA so often that a weak signal fades before it has added up.
+DEFAULT_DRIFT_LIMIT = 1.0
 MAX_DRIFT_LIMIT = 4.0  # without a penalty
 MULTIPLIER_RATE = 1.0  # the growth of a multiplier in a round in which its reward is one std below the base model's
 MAX_MULTIPLIER = 2.0
@@ -39,8 +43,10 @@ def penalize_log_ratios(groups: Sequence[Group], kl_weight: float, total_drift: 
     """Add the KL penalty of each sample. Without a total drift, the log-ratios are taken as they are, in nats."""
     if total_drift is None:
         return _add_penalties(groups, {s.sample.id: kl_weight * s.log_ratio for g in groups for s in g.scored})
-    weight = kl_weight * math.sqrt(total_drift) * _compute_spread(_center(groups, reward_key))
+    rewards = _center(groups, reward_key)
     log_ratios = _standardize(groups, lambda scored: scored.log_ratio)
+    unit = max(_compute_spread(rewards), _compute_covariance(rewards, log_ratios) / STRONG_CORRELATION)
+    weight = kl_weight * math.sqrt(total_drift) * unit
     return _add_penalties(groups, {sample_id: weight * value for sample_id, value in log_ratios.items()})
 
 
@@ -83,7 +89,7 @@ class RewardGuard:
         for name in self._list_guarded(groups):
             rewards = _center(groups, reward_key)
             scores = _standardize(groups, partial(_get_objective, name))
-            covariance = sum(rewards[sample_id] * score for sample_id, score in scores.items()) / max(1, len(scores))
+            covariance = _compute_covariance(rewards, scores)
             weight = max(0.0, -covariance) + self.numbers.get(f"multiplier.{name}", 0.0) * _compute_spread(rewards)
             groups = _add_penalties(groups, {sample_id: -weight * score for sample_id, score in scores.items()})
         return groups
@@ -123,6 +129,10 @@ def _center(groups: Sequence[Group], key: Callable[[ScoredSample], float]) -> di
 
 def _compute_spread(centered: Mapping[str, float]) -> float:
     return math.hypot(*centered.values()) / math.sqrt(max(1, len(centered)))
+
+
+def _compute_covariance(rewards: Mapping[str, float], scores: Mapping[str, float]) -> float:
+    return math.fsum(rewards[sample_id] * score for sample_id, score in scores.items()) / max(1, len(scores))
 
 
 def _standardize(groups: Sequence[Group], key: Callable[[ScoredSample], float]) -> dict[str, float]:

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from raftdiff.core.types import Example, Prompt, Sample
-from raftdiff.training.colors import COLOR_COST, MIN_KEPT, choose_kept_fractions, match_colors, stress_colors
+from raftdiff.training.colors import COLOR_COST, COLOR_PULL, MIN_KEPT, ColorMatcher, stress_colors
 
 FLAT, PATTERN, OTHER = torch.tensor([[1.0, 1, 1, 1], [1, 1, -1, -1], [1, -1, 1, -1]])
 SHAPES = [(1, 2, 2), (4, 1), (1, 1, 2, 2)]  # plain, packed, and with one frame
@@ -23,9 +23,12 @@ def test_only_color_and_contrast_are_stressed(shape):
     torch.testing.assert_close(stressed.flatten(), COLOR_COST * (FLAT + 2 * PATTERN) + OTHER)
 
 
-def match_last(pairs: list[Example]) -> list[torch.Tensor]:
-    """Return the flat latents of a round's last pair, after matching."""
-    return [sample.latents.flatten() for sample in match_colors(pairs[-1], choose_kept_fractions(pairs)).samples]
+def match_last(*rounds: list[Example]) -> list[torch.Tensor]:
+    """Return the flat latents of the last round's last pair, after matching."""
+    matcher = ColorMatcher()
+    for pairs in rounds:
+        matcher.prepare_round(pairs)
+    return [sample.latents.flatten() for sample in matcher.match(rounds[-1][-1]).samples]
 
 
 @pytest.mark.parametrize("shape", SHAPES)
@@ -43,6 +46,20 @@ def test_difference_is_kept_by_the_evidence_for_it():
     assert winner.std() / loser.std() == pytest.approx(2.0**MIN_KEPT)
 
 
+def test_winner_is_nearer_to_the_colors_of_the_first_round():
+    rounds = [[make_pair(color * FLAT + PATTERN, color * FLAT + OTHER)] for color in (1, 9, 5)]
+    winner, loser = match_last([], *rounds)
+    assert winner.mean() - loser.mean() == pytest.approx((1 - MIN_KEPT) * COLOR_PULL * (1 - 5))
+
+
+def test_color_that_the_reward_asks_for_is_not_pulled_back():
+    rounds = [[make_pair((color + 1) * FLAT + PATTERN, color * FLAT + OTHER)] * 2 for color in (0, 9)]
+    winner, loser = match_last(*rounds)
+    assert winner.mean() - loser.mean() == pytest.approx(1)
+
+
 def test_example_without_a_loser_stays_as_it_is():
     example = Example(sample=make_pair(FLAT, PATTERN).sample)
-    assert match_colors(example, choose_kept_fractions([example])) is example
+    matcher = ColorMatcher()
+    matcher.prepare_round([example])
+    assert matcher.match(example) is example

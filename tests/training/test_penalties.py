@@ -39,9 +39,17 @@ def list_penalties(groups) -> list[float]:
 def test_penalty_of_images_is_in_the_spread_of_the_reward_and_grows_with_the_root_of_the_drift(
     reward_scale, ratio_scale
 ):
-    group = make_group(r=[0, 4 * reward_scale], log_ratios=[7 * ratio_scale, 9 * ratio_scale])
+    group = make_group(r=[4 * reward_scale, 0], log_ratios=[7 * ratio_scale, 9 * ratio_scale])
     expected = 0.6 * 0.5 * 2 * reward_scale
     assert list_penalties(penalize_log_ratios([group], 0.6, total_drift=0.25)) == pytest.approx([-expected, expected])
+
+
+@pytest.mark.parametrize("correlation", [0.4, 0.7, 1.0])
+def test_penalty_balances_every_strong_reward_at_the_same_drift(correlation):
+    log_ratios = np.array([1, 1, -1, -1])
+    rewards = correlation * log_ratios + (1 - correlation**2) ** 0.5 * np.array([1, -1, 1, -1])
+    [group] = penalize_log_ratios([make_group(r=rewards, log_ratios=list(log_ratios))], 0.6, total_drift=4 / 9)
+    assert np.dot([reward_key(scored) for scored in group.samples], log_ratios) == pytest.approx(0)
 
 
 def test_penalty_of_texts_is_in_nats():
@@ -63,11 +71,11 @@ def test_penalty_breaks_no_ties():
 
 
 def test_lone_samples_are_compared_across_prompts():
-    groups = [make_group("a", [0], r=[0]), make_group("b", [1], r=[2])]
+    groups = [make_group("a", [0], r=[2]), make_group("b", [1], r=[0])]
     assert list_penalties(penalize_log_ratios(groups, 1.0, total_drift=1.0)) == pytest.approx([-1, 1])
 
 
-@pytest.mark.parametrize(("factor", "limit"), [(1, 0.5), (2, 0.25), (0.5, 1), (0.01, 4), (0, 4)])
+@pytest.mark.parametrize(("factor", "limit"), [(1, 1), (2, 0.5), (0.5, 2), (0.01, 4), (0, 4)])
 def test_limit_follows_the_kl_weight(factor, limit):
     assert compute_drift_limit(factor * KL_WEIGHT) == pytest.approx(limit)
 

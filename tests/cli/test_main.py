@@ -16,7 +16,7 @@ from raftdiff.config.loading import list_presets
 from support.cli import run_cli, run_cli_failing
 
 OPTIONS = {
-    "demo": ["{image,edit,text,photos,bias}", "--class", "--output", "--seed"],
+    "demo": ["{image,bias,edit,text,photos}", "--class", "--output", "--seed"],
     "train": ["run.yaml", "--preset", "--allow-code", "--rounds", "--training.learning-rate", "--adapter.rank"],
     "resume": ["folder", "--output", "--rounds", "--allow-code"],
     "data": ["path", "--columns", "--uncaptioned", "--aspect-ratio-buckets", "--size", "--limit", "--contact-sheet"],

@@ -64,6 +64,7 @@ def test_overrides_create_missing_sections(write_run_config):
     assert config.evaluation.full_size is not None and config.evaluation.full_size.width == 48
     over = run_cli("show-config", write_run_config(data={"path": "theirs"}), "--data.mix-ratio", "0.5")
     assert yaml.safe_load(over.out)["data"] == {
+        "split_by_prompt": None,
         "path": "theirs",
         "limit": None,
         "mix_ratio": 0.5,

@@ -44,7 +44,7 @@ def test_functions_and_classes_may_return_any_form(form, num_samples):
             return score(samples)
 
     for reward in (FunctionReward(score), DifferentiableFunction(score), Custom()):
-        score_B = _score_batch(make_samples(num_samples), reward)
+        score_B = _score_batch(make_samples(num_samples), reward).value_N
         torch.testing.assert_close(score_B, torch.tensor([0.5, 2.0][:num_samples]))
         assert not score_B.requires_grad
 

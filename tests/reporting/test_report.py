@@ -373,9 +373,10 @@ def test_multi_reward_section_shows_correlations_and_trends(tmp_path):
     apart = Group(prompt=Prompt(text="a"), samples=(scored(1, 0), scored(0, 1)))
     same = Group(prompt=Prompt(text="b"), samples=(scored(1, 1), scored(0, 0)))
     fallen = dataclasses.replace(make_round_report(1), evaluations=(make_evaluation(1.0, 0.5, 0.2, gain=0.5),))
+    base = dataclasses.replace(ROUND_0, evaluations=ROUND_0.evaluations[:1])
     html = render_report_html(
         tmp_path,
-        reports=[ROUND_0, fallen],
+        reports=[base, fallen],
         verdict=Verdict(kind="healthy", message="Well.", round=1),
         groups=[apart, apart, apart, same],
         rewards=[

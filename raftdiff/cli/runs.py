@@ -17,7 +17,6 @@ from raftdiff.config.loading import PRESETS_DIR, load_preset, load_saved_config,
 from raftdiff.config.overrides import format_generation_settings, override_config, read_rewards, read_run_config
 from raftdiff.config.paths import find_unused_name
 from raftdiff.config.photo_classes import describe_photo_class
-from raftdiff.config.recipes import SEEDS_PER_PROMPT
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
@@ -48,7 +47,7 @@ from .options import DEMOS, PUBLIC_DEMOS
 from .plan import format_run_estimate
 
 DEMO_GOALS = {
-    "image": "The toy model learns a taste: dark backgrounds, unless the prompt names another.",
+    "image": "The toy model learns a taste: dark backgrounds.",
     "bias": "The toy model prefers some backgrounds, and learns to use all five equally often.",
     "edit": "The toy editing model learns to make the edit that is asked for, and no other.",
     "text": "The toy language model learns to translate French captions into English.",
@@ -87,7 +86,7 @@ def demo(args: Namespace, console: Console) -> None:
     name = find_unused_name(args.output, preset.name)
     config = preset.model_copy(update={"name": name, "output": args.output, "seed": args.seed})
     if preset.name == "demo":  # further seeds would add a third to a newcomer's wait
-        config = override_config(config, evaluation={"max_final_seeds": SEEDS_PER_PROMPT})
+        config = override_config(config, evaluation={"max_final_seeds": preset.evaluation.seeds_per_prompt})
     console.print(DEMO_GOALS[args.task], soft_wrap=True)
     _train_and_print(config, console)
 

@@ -58,7 +58,7 @@ def plan_run(
         >>> from raftdiff.config.loading import load_preset
         >>> plan = plan_run(load_preset("demo"), probe=False)
         >>> plan.stages["sample"].images, plan.stages["train"].steps
-        (320, 20)
+        (448, 28)
     """
     named_gpu = find_gpu(gpu) if gpu else None
     if named_gpu and probe:

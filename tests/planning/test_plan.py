@@ -62,12 +62,12 @@ def test_demo_counts_match_hand_computed_values():
     demo = load_preset("demo")
     evaluation = demo.evaluation.model_copy(update={"guidance_scales": [1.5, 1.0]})
     made = plan(demo.model_copy(update={"evaluation": evaluation}))
-    assert "evaluations: 2, including the base model's, on 48 prompts x 2, at guidance 1.5, 1" in format_plan_details(
+    assert "evaluations: 2, including the base model's, on 16 prompts x 4, at guidance 1.5, 1" in format_plan_details(
         made
     )
-    base, first, _, third, *_, last = (one.work for one in made.rounds)
-    # 48 held-out prompts x 2 seeds at each scale, 10 steps, two rows a step at guidance 1.5; five rewards see each
-    assert base["evaluate"] == last["evaluate"] == StageWork(images=2 * 96, scorings=2 * 480, passes=1920 + 960)
+    base, first, _, third, fourth, *_, last = (one.work for one in made.rounds)
+    # 16 held-out prompts x 4 seeds at each scale, 10 steps, two rows a step at guidance 1.5; five rewards see each
+    assert base["evaluate"] == last["evaluate"] == StageWork(images=2 * 64, scorings=2 * 320, passes=1280 + 640)
     # 16 prompts x 4 samples in 10 guided steps, and four rewards
     assert first["sample"] == StageWork(images=64, passes=1280)
     assert first["score"] == StageWork(images=64, scorings=256)
@@ -78,8 +78,8 @@ def test_demo_counts_match_hand_computed_values():
     assert third["drift"] == StageWork(passes=2 * 4 * 2)
     assert first["curvature"] == StageWork(passes=32 * 3)
     assert third["curvature"] == StageWork(passes=8 * 3)
-    assert first["preview"] == StageWork(images=4, passes=60)  # at the mean cost of the two scales
-    assert list(first) == ["sample", "score", "log-ratio", "train", "drift", "curvature", "preview"]
+    assert fourth["preview"] == StageWork(images=4, passes=60)  # at the mean cost of the two scales
+    assert list(fourth) == ["sample", "score", "log-ratio", "train", "drift", "curvature", "preview"]
 
 
 ONE_EPOCH = {"steps": None, "epochs": 1}
@@ -380,11 +380,11 @@ def test_time_includes_step_size_and_fixed_costs():
         source="",
     )
     seconds = replace(plan(load_preset("demo")), speed=speed).seconds
-    # 5 rounds of 64 images, with the counts of `test_demo_counts_match_hand_computed_values`
-    assert seconds["sample"] == 5 * (64 + 3)
-    assert seconds["train"] == 5 * (64 * 2 - 32 * 0.5)
-    assert seconds["curvature"] == (96 + 4 * 24) * 0.25
-    assert seconds["drift"] == (52 + 4 * 16) * 0.125
+    # 7 rounds of 64 images, with the counts of `test_demo_counts_match_hand_computed_values`
+    assert seconds["sample"] == 7 * (64 + 3)
+    assert seconds["train"] == 7 * (64 * 2 - 32 * 0.5)
+    assert seconds["curvature"] == (96 + 6 * 24) * 0.25
+    assert seconds["drift"] == (52 + 6 * 16) * 0.125
     assert seconds["evaluate"] == 2 * 7
 
 

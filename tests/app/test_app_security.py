@@ -10,8 +10,10 @@ import io
 import json
 import os
 import re
+import select
 import shutil
 import signal
+import socket
 import tempfile
 import threading
 from contextlib import ExitStack
@@ -76,6 +78,14 @@ def app(runs) -> Any:
 @pytest.fixture(scope="module")
 def client(app) -> Client:
     return Client(app, verbose=False)
+
+
+@pytest.fixture
+def forbidden_url():
+    """The address of a local server. The test fails if anything connects to it."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        yield f"http://127.0.0.1:{server.getsockname()[1]}/"
+        assert not select.select([server], [], [], 0)[0]
 
 
 def request(url: str, method: str, path: str, headers: dict[str, str | None] | None = None, body: bytes | None = None):
@@ -324,7 +334,7 @@ def test_content_is_hidden_before_login(runs, monkeypatch):
         "/gradio_api/file=%2e%2e/%2e%2e/etc/passwd",
         "/gradio_api/file=votes.sqlite",
         "/gradio_api/file=pyproject.toml",
-        "/gradio_api/file=http://evil.example/",
+        "/gradio_api/file={url}",
         "/gradio_api/file={runs}/votes.sqlite",
         "/gradio_api/file={runs}/first/config.yaml",
         "/gradio_api/file/etc/passwd",
@@ -333,7 +343,7 @@ def test_content_is_hidden_before_login(runs, monkeypatch):
         "/static/..%2f..%2f..%2fetc/passwd",
         "/assets/%2e%2e/%2e%2e/%2e%2e/etc/passwd",
         "/assets/..\\..\\etc\\passwd",
-        "/gradio_api/proxy=http://169.254.169.254/latest/meta-data/",
+        "/gradio_api/proxy={url}",
         "/gradio_api/stream/a/b/c/playlist.m3u8",
         "/gradio_api/vibe-code",
         "/gradio_api/run-history/buckets",
@@ -343,8 +353,8 @@ def test_content_is_hidden_before_login(runs, monkeypatch):
         "/gradio_api/call/_generate/x",
     ],
 )
-def test_files_and_unused_paths_of_gradio_are_rejected(app, runs, path):
-    status, _, answer = request(app, "GET", path.format(runs=runs))
+def test_files_and_unused_paths_of_gradio_are_rejected(app, runs, forbidden_url, path):
+    status, _, answer = request(app, "GET", path.format(runs=runs, url=forbidden_url))
     assert status in (403, 404) and b"root:" not in answer and b"SQLite" not in answer
 
 
@@ -455,10 +465,11 @@ def test_out_of_range_settings_are_rejected(client, settings, message):
         client.predict(settings, api_name="/compare")
 
 
-@pytest.mark.parametrize("path", ["/etc/passwd", "/no/such/file", "{runs}/votes.sqlite", "http://169.254.169.254/"])
-def test_client_supplied_path_is_never_read(app, runs, path):
+@pytest.mark.parametrize("path", ["/etc/passwd", "/no/such/file", "{runs}/votes.sqlite", "{url}"])
+def test_client_supplied_path_is_never_read(app, runs, forbidden_url, path):
     """Gradio takes any dictionary with such a `meta` for an uploaded file, at any depth."""
-    file = {"path": path.format(runs=runs), "url": path, "meta": {"_type": "gradio.FileData"}}
+    path = path.format(runs=runs, url=forbidden_url)
+    file = {"path": path, "url": path, "meta": {"_type": "gradio.FileData"}}
     answers = set()
     for settings in ({"prompts": file}, {"prompts": [file]}, file):
         body = json.dumps({"data": [settings]}).encode()

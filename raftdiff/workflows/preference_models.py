@@ -102,14 +102,14 @@ def train_preference_models(
     reports = []
     for principle in principles or labeled:
         preferences = store.read_preferences(principle)
-        if not preferences:
-            logger.warning("every pair is a tie for %s, so it gets no preference model", principle)
+        if len({preference.winner.prompt.id for preference in preferences}) < 2:  # one is held out
+            logger.warning("%s gets no preference model, because fewer than two prompts have a decided pair", principle)
             continue
         folder = RunPaths(run_folder).preference_models / principle
         report = train_preference_model(preferences, labeled[principle], folder, config, device=device, origin=origin)
         reports.append(report)
     if not reports:
-        raise DataError(f"every pair in {store.folder} is a tie; label more pairs")
+        raise DataError(f"{store.folder}: fewer than two prompts have a pair that is not a tie; label more pairs")
     return reports
 
 

@@ -206,6 +206,7 @@ def click_star(star: Any) -> None:
     expect(star).to_have_attribute("aria-pressed", "true")
 
 
+@pytest.mark.slow
 def test_favorites_and_links_give_the_same_images_after_a_restart(app, visit):
     page = visit(app.url + COMPARE + "&strengths=0:second&mix=1:first&mix=0:second")
     generate(page, seeds="3")

@@ -152,7 +152,8 @@ def run_advised_command(folder: Path) -> Path:
 @pytest.mark.parametrize(
     ("changes", "continues"),
     [
-        ({"prompts": {"source": ["a cat's hat", "a dog"]}}, True),
+        # The toy model's own prompts are checked without a download.
+        ({"prompts": {"source": ["a cat's hat", "a dog"]}, "evaluation": {"prompts": ["a red cross"]}}, True),
         ({"rewards": [{"name": "jpeg", "weight": -2}]}, True),
         ({"algorithm": {"name": "dpo"}}, True),
         ({"adapter": {"rank": 4}}, False),

@@ -20,6 +20,7 @@ from diffusers.models.unets.unet_2d import UNet2DOutput
 from PIL import Image
 
 from raftdiff.app.models import ImageSettings, LoraFile, ModelManager, ModelVariant
+from raftdiff.app.records import ImageRecord
 from raftdiff.app.settings import ComparisonSettings
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError
@@ -171,7 +172,7 @@ def test_app_compares_without_prompt(tmp_path):
     models = ModelManager(ModelConfig(), [LoraFile(name="red", path=result.lora_path)], pipeline=make_ddpm())
     asked = ComparisonSettings(prompts=("",), loras=("red",))
     asked.check(models)
-    assert ComparisonSettings.from_query(asked.to_query()) == asked
+    assert ImageRecord.from_query(ImageRecord(settings=asked).to_query()).settings == asked
     stored = open_evaluation_store(result.folder, 1.0).read_samples(1)[0]
     [drawn] = models.generate(
         ModelVariant(name="red", weights=(("red", 1.0),)), "", [stored.seed], ImageSettings(steps=STEPS)

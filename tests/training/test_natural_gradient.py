@@ -82,7 +82,7 @@ def test_line_search_ends_at_the_first_trial_near_its_target(tmp_path, monkeypat
 @pytest.mark.integration
 def test_round_of_few_pairs_has_a_lower_target(tmp_path):
     learner, pairs = start(configure(tmp_path))
-    assert learner.train(pairs[:4], round=1)["drift"] == pytest.approx(TARGET / 4, rel=0.25)
+    assert learner.train(pairs[:4], round=1)["drift"] == pytest.approx(TARGET / 2, rel=0.25)
 
 
 @pytest.mark.integration

@@ -32,7 +32,7 @@ def project(tmp_path_factory) -> Path:
     demo = override_config(
         load_preset("demo").model_copy(update={"rounds": 1, "tracker": "none"}),
         adapter={"rank": 2, "targets": "attention"},
-        prompts={"per_round": 16},
+        prompts={"source": str(ROOT / "tests" / "support" / "mixed_prompts.txt"), "per_round": 16},
         sampling={"samples_per_prompt": 4, "num_inference_steps": 3, "rollout_steps": 3, "guidance_scale": 1.0},
         training={"steps": 1, "batch_size": 2},
         evaluation={"prompts": ["an orange circle"], "seeds_per_prompt": 1, "held_out_rewards": []},

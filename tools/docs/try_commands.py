@@ -140,8 +140,10 @@ class Reader:
 
     @cache  # noqa: B019 -- there is one reader
     def _finished(self, modality: str) -> Path:
-        # With little guidance, so that a judge finds enough differences between so few images.
+        # With varied prompts and little guidance, so that a judge finds enough differences between so few images.
         image = "--preset demo --sampling.num-inference-steps=4 --sampling.guidance-scale=1.5"
+        image += f" --prompts.source={self._start}/tests/support/mixed_prompts.txt"
+        image += " --evaluation.prompts=shapes:relation/12/9"
         small = {"image": image, "text": "--preset demo-text"}[modality]
         failed, text = call(
             ["train", f"--output={self._scratch}", f"--name={modality}", *small.split(), *SMALL.split()]

@@ -200,7 +200,7 @@ def test_ties_are_labels_but_not_preferences(run):
 
     (tally,) = label(run, Undecided(), pairs_per_prompt=1)
     assert tally.ties == 6 and FeedbackStore(run).read_preferences("color") == []
-    with pytest.raises(DataError, match="every pair in .* is a tie"):
+    with pytest.raises(DataError, match="fewer than two prompts have a pair that is not a tie"):
         train_preference_models(run, model="shapes")
 
 
@@ -320,8 +320,9 @@ def test_invalid_arguments_are_rejected(run, tmp_path):
 
 
 def test_text_preference_model_requires_llm(tmp_path):
-    prompt = Prompt(text="Hello")
-    samples = [Sample(id=f"0001-a-{k}", prompt=prompt, seed=k, text=f"{k}") for k in range(3)]
+    samples = [
+        Sample(id=f"0001-{text}-{k}", prompt=Prompt(text=text), seed=k, text=f"{k}") for text in "ab" for k in range(3)
+    ]
     SampleStore(tmp_path).write_samples(1, 0, samples)
     (tmp_path / "config.yaml").write_text(dump_saved_config(RunConfig(model=ModelConfig(path="some/model"))))
     label(tmp_path, ScriptedJudge(), load_principles(["text/detail"]))

@@ -18,7 +18,8 @@ from raftdiff.core.types import RoundReport
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.sidecars import list_sidecars
 from raftdiff.storage.lock import is_locked
-from raftdiff.storage.metrics import find_comfyui_lora, read_metrics
+from raftdiff.storage.metrics import read_metrics
+from raftdiff.storage.run_status import find_comfyui_lora
 from raftdiff.workflows.saved_run import SavedRun
 
 T = TypeVar("T")

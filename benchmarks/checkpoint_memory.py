@@ -20,6 +20,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.loop.evaluation.interim import evaluate_base
 from raftdiff.loop.folder.checkpointing import save_checkpoint
 from raftdiff.loop.folder.publishing import publish_base
+from raftdiff.loop.round_summary import summarize_base
 from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.runtime.devices.memory import release_memory
 from raftdiff.runtime.processes.interrupts import StopRequest
@@ -70,7 +71,8 @@ def measure(width: int, output: Path) -> dict[str, int]:
     run = build(config, pipeline=pipeline)
     context = run.create_context(StopRequest())
     learner = run.get_learner(context)
-    reports = [publish_base(run, context, evaluate_base(run, context))]
+    reports = [summarize_base(run, context, evaluate_base(run, context))]
+    publish_base(run, context, reports[0])
     for parameter in learner.weights.parameters:
         parameter.grad = torch.zeros_like(parameter)
     learner.optimizer.torch_optimizer.step()

@@ -43,7 +43,7 @@ from raftdiff.reporting.progress import Progress
 from raftdiff.runtime.processes.interrupts import STOP_FILE_ENV
 from raftdiff.storage.files import write_file
 from raftdiff.storage.lock import is_locked
-from raftdiff.storage.metrics import needs_resume, read_failed_stage
+from raftdiff.storage.run_status import needs_resume, read_failed_stage
 
 logger = logging.getLogger(__name__)
 

@@ -8,7 +8,6 @@ batch. It also records the log-probabilities, which therefore come from the forw
 from __future__ import annotations
 
 import logging
-import math
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -17,9 +16,7 @@ from typing import Literal, Self
 
 import torch
 from transformers import (
-    CompileConfig,
     GenerationConfig,
-    LogitsProcessor,
     LogitsProcessorList,
     PreTrainedModel,
     PreTrainedTokenizerBase,
@@ -30,20 +27,18 @@ from raftdiff.config.schema import Dtype, RunConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.policy import Kwargs
 from raftdiff.core.types import NON_FINITE_LOG_PROBS, Completion, Prompt, Sample, pad_rows
-from raftdiff.pipelines.pipeline_utils import raise_recompile_limit
 from raftdiff.pipelines.quantization import apply_autocast_to_quantized_layers
 from raftdiff.pipelines.sampler import PipelineSampler, SamplingContext
-from raftdiff.runtime import _compat
 from raftdiff.runtime.devices.memory import to_device
 from raftdiff.runtime.devices.precision import DTYPES, resolve_dtype
 from raftdiff.runtime.processes.sharding import is_sharded
 
+from .compiled_decoding import build_compile_settings, can_compile, pad_batch_indices
 from .encoder_decoder import EncoderDecoderInputs
 from .model import LanguageModel, PromptEncoder, check_generates, check_weights_dtype, set_attention
+from .token_sampling import TokenSampler
 
 logger = logging.getLogger(__name__)
-
-CACHE_LENGTH_MULTIPLE = 128  # tokens; the static KV cache is rounded up, because each shape is compiled separately
 
 
 class LanguageSampler(PipelineSampler):
@@ -177,7 +172,7 @@ class LanguageSampler(PipelineSampler):
             prompts = [prompts[index] for index in indices]
             seeds = [seeds[index] for index in indices]
         inputs, config_overrides, prefix_length = self._prepare_generation_inputs(prompts)
-        token_sampler = _TokenSampler(seeds, self.max_new_tokens, self.temperature, self.top_p, self.device)
+        token_sampler = TokenSampler(seeds, self.max_new_tokens, self.temperature, self.top_p, self.device)
         stopping_criteria = StoppingCriteriaList()
         if self.stop:
             stopping_criteria.append(partial(self._find_stopped_rows, prefix_length))
@@ -393,110 +388,3 @@ def get_pad_token_id(tokenizer: PreTrainedTokenizerBase, eos_token_ids: Sequence
         return tokenizer.pad_token_id
     logger.info("the tokenizer has no padding token: texts are padded with its EOS token, which is masked")
     return eos_token_ids[0] if eos_token_ids else 0
-
-
-class _TokenSampler(LogitsProcessor):
-    """A logits processor that samples a token for each row, records its log-probability, and masks all others."""
-
-    def __init__(self, seeds: Sequence[int], num_steps: int, temperature: float, top_p: float, device: torch.device):
-        # With CPU generators, a seed gives the same text on every device, up to rounding.
-        rows = []
-        for seed in seeds:
-            generator = torch.Generator().manual_seed(seed)
-            rows.append(torch.rand(num_steps, generator=generator, dtype=torch.float64))
-        self._uniform_BT = to_device(torch.stack(rows).to(_get_widest_dtype(device)), device)
-        self._temperature = temperature
-        self._top_p = top_p
-        self.log_probs: list[torch.Tensor] = []
-
-    def __call__(self, input_ids: torch.Tensor, scores: torch.Tensor) -> torch.Tensor:
-        step = len(self.log_probs)
-        log_prob_BV = (scores.float() / self._temperature).log_softmax(-1)
-        token_B1 = sample_tokens(log_prob_BV, self._uniform_BT[:, step], self._top_p)[:, None]
-        self.log_probs.append(log_prob_BV.gather(1, token_B1)[:, 0])
-        return torch.full_like(scores, -torch.inf).scatter(1, token_B1, 0.0)
-
-
-def sample_tokens(log_prob_BV: torch.Tensor, uniform_B: torch.Tensor, top_p: float) -> torch.Tensor:
-    """Sample one token for each row by inverse transform sampling.
-
-    Args:
-        log_prob_BV: the log-probabilities over the vocabulary, [B, V].
-        uniform_B: uniform random numbers in [0, 1), [B].
-        top_p: if below 1, sample only from the smallest set of most likely tokens that has this total probability
-            (nucleus sampling, arXiv 1904.09751).
-
-    Returns:
-        The first token of each row at which the CDF exceeds `uniform_B`, int64 [B].
-    """
-    prob_BV = log_prob_BV.exp().to(_get_widest_dtype(log_prob_BV.device))
-    order_BV = None
-    if top_p < 1:
-        prob_BV, order_BV = prob_BV.sort(dim=-1, descending=True)
-        in_nucleus_BV = prob_BV.cumsum(-1) - prob_BV < top_p
-        prob_BV = prob_BV.where(in_nucleus_BV, 0.0)
-    cumulative_BV = prob_BV.cumsum_(-1)  # in place: on a CPU, allocation takes longer than the sum
-    threshold_B1 = uniform_B.to(cumulative_BV)[:, None] * cumulative_BV[:, -1:]
-    index_B1 = torch.searchsorted(cumulative_BV, threshold_B1, right=True).clamp(max=prob_BV.shape[-1] - 1)
-    token_B1 = index_B1 if order_BV is None else order_BV.gather(1, index_B1)
-    return token_B1[:, 0]
-
-
-def _get_widest_dtype(device: torch.device) -> torch.dtype:
-    return torch.float32 if device.type == "mps" else torch.float64
-
-
-def can_compile(model: PreTrainedModel) -> bool:
-    """Return whether transformers can compile the decoding steps of a model.
-
-    If it can, torch's recompile limit is raised. Otherwise a warning gives the reason.
-    """
-    if is_sharded(model):
-        reason = "the model's weights are sharded"
-    elif model.config.is_encoder_decoder:
-        reason = "it is for causal language models"
-    elif not _compat.can_compile_fullgraph(model):
-        reason = f"transformers does not support it for {type(model).__name__}"
-    else:
-        raise_recompile_limit()
-        return True
-    logger.warning("model.compile has no effect: %s", reason)
-    return False
-
-
-def build_compile_settings(num_tokens: int) -> Kwargs:
-    """Build the generation settings for compiled decoding with a static KV cache.
-
-    Args:
-        num_tokens: the number of tokens that the cache must hold. See `CACHE_LENGTH_MULTIPLE`.
-
-    Returns:
-        Arguments of `GenerationConfig`.
-    """
-    compile_config = CompileConfig(dynamic=False)
-    _compat.compile_on_all_devices(compile_config)
-    return {
-        "cache_implementation": "static",
-        "max_cache_len": math.ceil(num_tokens / CACHE_LENGTH_MULTIPLE) * CACHE_LENGTH_MULTIPLE,
-        "compile_config": compile_config,
-    }
-
-
-def pad_batch_indices(num_rows: int, batch_size: int) -> torch.Tensor:
-    """Pad a batch to one of a few sizes by repeating its last row, so that few shapes are compiled.
-
-    Args:
-        num_rows: the number of real rows, from 1 to `batch_size`.
-        batch_size: the largest size. The others come from halving it repeatedly.
-
-    Returns:
-        The row indices of the padded batch, int64.
-
-    Examples:
-        >>> pad_batch_indices(3, batch_size=18).tolist()
-        [0, 1, 2, 2]
-    """
-    size = batch_size
-    while size // 2 >= num_rows:
-        size //= 2
-    return torch.arange(size).clamp(max=num_rows - 1)

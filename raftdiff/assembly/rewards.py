@@ -129,7 +129,7 @@ def build_reward(
         reward_device = get_reward_device(reward)
         instance = reward_class(**options)
         if reward_device is not None and not _is_same_device(reward_device, torch.device(device)):
-            instance.is_remote = True
+            instance.is_on_other_device = True
     if instance.name != reward.reported_name:
         instance = copy.copy(instance)
         instance.name = reward.reported_name

@@ -9,8 +9,9 @@ from itertools import islice, product
 from pathlib import Path
 
 from raftdiff.algorithms.sft import Sft
-from raftdiff.config.open_settings import close_triggers, fill_open_settings
+from raftdiff.config.open_settings import fill_open_settings
 from raftdiff.config.schema import ModelConfig, RunConfig
+from raftdiff.config.triggers import close_triggers
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError, WeightsError, truncate
 from raftdiff.data.captions import FoundTriggers, find_data_triggers

@@ -32,7 +32,7 @@ def app(args: Namespace, console: Console) -> None:
 
 def reward(args: Namespace, console: Console) -> None:
     """Run `raftdiff serve-reward`."""
-    from raftdiff.runtime.network.endpoint import LOOPBACK
+    from raftdiff.runtime.network.credentials import LOOPBACK
 
     key = os.environ.get(API_KEY_ENV, "").strip()
     if args.host not in LOOPBACK and not key:

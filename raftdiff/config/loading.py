@@ -28,9 +28,10 @@ from .formats import (
     pop_format,
 )
 from .key_hosts import check_backup_confirmed
-from .open_settings import close_triggers, fill_open_settings
+from .open_settings import fill_open_settings
 from .recipes import ROUND_SETTINGS, fill_rounds
 from .schema import AUTO, RunConfig, ServerConfig, get_field_modality
+from .triggers import close_triggers
 from .yaml_io import dump_yaml, parse_yaml, read_yaml
 
 logger = logging.getLogger(__name__)

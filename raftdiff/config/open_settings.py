@@ -57,12 +57,6 @@ def _replace_setting(section: _ConfigT, key: str, value: object) -> _ConfigT:
     return section.model_copy(update={name: new})
 
 
-def close_triggers(config: RunConfig) -> RunConfig:
-    """Record that a run has found no triggers in its images and LoRAs, so that it does not look again on resuming."""
-    has_sources = config.algorithm.name == "sft" or config.references or config.adapter.init_from or config.model.loras
-    return fill_open_settings(config, {"adapter.triggers": []}) if has_sources else config
-
-
 def list_default_options(algorithm_class: type) -> dict[str, object]:
     """Return the defaults of an algorithm's options by dotted key, if YAML can hold them."""
     defaults: dict[str, object] = {}

@@ -87,7 +87,10 @@ class Reward(ABC):
     models: Sequence[torch.nn.Module] = ()
     """Its frozen models. They may be offloaded to the CPU between uses, and return to the GPU when they are called."""
     is_remote: bool = False
-    """Whether it runs on another machine or device, so that scoring can overlap with sampling."""
+    """Whether another machine computes the scores. Scoring then overlaps with sampling, and the trial step does not
+    call the reward, because each call may cost money."""
+    is_on_other_device: bool = False
+    """Whether its models are on another device than the policy, so that scoring can overlap with sampling."""
     requirement: PromptRequirement | None = None
     """What it needs of a prompt, or None if it applies to all."""
 

@@ -23,9 +23,10 @@ from raftdiff.verdict.history import History, list_ancestors
 from raftdiff.verdict.sequential import count_observations
 from raftdiff.verdict.verdict import advise_on_trade
 
-from .budget import count_block_rounds, get_stop_reason
+from .blocks import count_block_rounds
 from .folder.checkpointing import restore_learner
 from .run import Run
+from .stop_conditions import get_stop_reason
 
 MAX_SETBACKS = 2  # times that a run goes back, before it stops
 MIN_COUNT_TO_ACT = 8  # evaluation prompts, the least that a run holds out. Fewer are too little evidence

@@ -16,11 +16,11 @@ from raftdiff.verdict.sequential import needs_fresh_seeds
 from raftdiff.verdict.verdict import collect_evidence
 
 from . import early_stopping, time_limit
-from .budget import count_many_seed_images
 from .evaluation.final_evaluation import FinalEvaluation
 from .evaluation.interim import evaluate_round
 from .evaluation.lower_strengths import try_lower_strengths
 from .evaluation.many_seeds import draw_many_seeds
+from .evaluation_size import count_many_seed_images
 from .folder.checkpointing import load_round_into_policy, restore_learner
 from .folder.publishing import display_round, republish_round, save_round_lora
 from .run import Run

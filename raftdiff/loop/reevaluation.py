@@ -20,12 +20,12 @@ from raftdiff.storage.checkpoints import Checkpoint
 from raftdiff.storage.files import make_folder, rename, write_file
 from raftdiff.storage.metrics import read_metrics, write_metrics
 
-from .budget import HELD_OUT_LOSS
 from .evaluation.held_out_loss import compute_held_out_loss
 from .evaluation.interim import evaluate_base, evaluate_round
 from .folder.checkpointing import restore_learner, save_checkpoint
 from .folder.fingerprints import DATA, EVALUATION_METADATA, EVALUATION_PROMPTS, TRAINING_PROMPTS, list_changed_inputs
 from .run import Run
+from .stop_conditions import HELD_OUT_LOSS
 
 logger = logging.getLogger(__name__)
 

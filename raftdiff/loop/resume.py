@@ -45,20 +45,15 @@ from raftdiff.storage.metrics import discard_final_evaluations, parse_metrics
 from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.samples import SampleStore, open_baseline_store
 
-from .budget import count_rounds_per_checkpoint
+from .blocks import count_rounds_per_checkpoint
 from .early_stopping import compute_next_phase, decide
 from .evaluation.references import set_baselines
 from .folder.checkpointing import get_reward_sources, restore_learner
-from .folder.fingerprints import (
-    check_fingerprints,
-    check_rewards_unchanged,
-    compute_fingerprints,
-    may_move,
-    save_fingerprints,
-)
+from .folder.fingerprints import check_fingerprints, compute_fingerprints, may_move, save_fingerprints
 from .folder.initial_lora import keep_initial_lora
 from .folder.kept_samples import discard_old_samples
 from .folder.migration import is_recipe_setting
+from .folder.reward_check import check_rewards_unchanged
 from .reevaluation import MigrationChanges, accept_changes, find_migration_changes, reevaluate_if_due
 from .run import Run
 from .trial import probe_servers, run_trial_step

@@ -17,7 +17,7 @@ from raftdiff.storage.metrics import read_metrics
 
 from .evaluation.interim import evaluate_base
 from .evaluation_schedule import complete_last_report, evaluate_if_due
-from .folder import publishing
+from .folder import export, publishing
 from .folder.migration import check_resumable
 from .folder.new_run_advice import explain_new_run
 from .folder.prompt_check import keep_prompt_check
@@ -25,6 +25,7 @@ from .previews import draw_previews
 from .prompt_encoding import encode_prompts_ahead
 from .resume import back_up_run, explain_how_to_resume, start_or_resume
 from .round_plans import RoundPlan, plan_rounds
+from .round_summary import summarize_base, summarize_round
 from .run import Run, open_run
 from .time_left import show_time_left
 from .train_stage import update_policy
@@ -67,12 +68,13 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
             show_time_left(run, reports)
             encode_prompts_ahead(run, context, first_round=max(1, len(reports)))
             if not reports:
-                reports.append(publishing.publish_base(run, context, evaluate_base(run, context)))
-            with publishing.export_if_sampling_fails(run, context, reports):
+                reports.append(summarize_base(run, context, evaluate_base(run, context)))
+                publishing.publish_base(run, context, reports[0])
+            with export.export_if_sampling_fails(run, context, reports):
                 take_rounds(run, context, reports, first_step=first_step)
-                with publishing.export_if_evaluation_fails(run, context, reports):
+                with export.export_if_evaluation_fails(run, context, reports):
                     complete_last_report(run, context, reports)
-            return publishing.finish_run(run, context, reports)
+            return export.finish_run(run, context, reports)
 
 
 def take_rounds(run: Run, context: Context, reports: list[RoundReport], *, first_step: int = 0) -> None:
@@ -85,7 +87,7 @@ def take_rounds(run: Run, context: Context, reports: list[RoundReport], *, first
         samples = sample_round(run, context, plan, history)
         groups = score_round(run, context, plan, samples, history)
         metrics, num_examples = update_policy(run, context, plan, groups, history, reports)
-        report = publishing.summarize_round(
+        report = summarize_round(
             run, context, plan.round, plan.phase, groups, history, num_examples, metrics, base=reports[0].evaluations[0]
         )
         report = evaluate_if_due(run, context, report, reports)

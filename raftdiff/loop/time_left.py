@@ -19,7 +19,7 @@ from raftdiff.verdict.sequential import (
     needs_fresh_seeds,
 )
 
-from .budget import count_full_size_ratio, count_look_samples, count_many_seed_images
+from .evaluation_size import count_full_size_ratio, count_look_samples, count_many_seed_images
 from .run import Run
 
 MARGIN = 0.05  # of a run's time, for checkpoints, the export and the report

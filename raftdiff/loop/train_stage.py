@@ -16,12 +16,13 @@ from raftdiff.stages.context import Context
 from raftdiff.training.gradients import ImageRewardFn
 
 from . import time_limit
-from .budget import HELD_OUT_LOSS, count_rounds_per_checkpoint, ends_block
+from .blocks import count_rounds_per_checkpoint, ends_block
 from .evaluation.held_out_loss import compute_held_out_loss
 from .folder.checkpointing import save_checkpoint
 from .round_plans import RoundPlan
 from .run import Run
 from .selection import record_and_mix, select_without_samples
+from .stop_conditions import HELD_OUT_LOSS
 
 
 def update_policy(

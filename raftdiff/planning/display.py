@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftdiff.loop.budget import count_full_size_samples
+from raftdiff.loop.evaluation_size import count_full_size_samples
 from raftdiff.reporting.formatting import format_estimate
 from raftdiff.runtime.processes.terminal import Console, Table
 

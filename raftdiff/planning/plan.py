@@ -21,16 +21,15 @@ from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.references import MAX_SAMPLES_WITHOUT_TRIGGER, NUM_BASELINE_SAMPLES
 from raftdiff.core.types import Completion, Group, Phase, Prompt, RoundReport, Sample, ScoredSample, Trajectory
 from raftdiff.functional.selection import compute_mix_counts
-from raftdiff.loop.budget import (
+from raftdiff.loop.blocks import count_rounds_per_checkpoint, ends_block
+from raftdiff.loop.evaluation_size import (
     count_full_size_ratio,
     count_full_size_samples,
     count_look_samples,
     count_other_samples,
-    count_rounds_per_checkpoint,
-    ends_block,
-    get_stop_reason,
-    is_preview_due,
 )
+from raftdiff.loop.previews import is_preview_due
+from raftdiff.loop.stop_conditions import get_stop_reason
 from raftdiff.reporting.previews import NUM_PREVIEWS
 from raftdiff.stages.context import MAX_REPORT_TIME_FRACTION
 from raftdiff.storage.checkpoints import CheckpointManager

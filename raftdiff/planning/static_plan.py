@@ -22,7 +22,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import Prompt, Trajectory
 from raftdiff.data.user_data import count_images
-from raftdiff.loop.budget import NUM_NOISE_DRAWS
+from raftdiff.loop.evaluation.held_out_loss import NUM_NOISE_DRAWS
 from raftdiff.pipelines.diffusion.families import check_fp16_supported
 
 from .cache import inspect_pipeline_cached

@@ -16,7 +16,7 @@ from raftdiff.core.references import ReferenceMatch
 from raftdiff.core.types import FinalPart, Group, Json, PairedEvaluation, RoundReport, Sample, ScoredSample, StageCost
 from raftdiff.data.images import decode_image
 from raftdiff.functional.objectives import compare_objectives
-from raftdiff.runtime.network.endpoint import strip_credentials
+from raftdiff.runtime.network.credentials import strip_credentials
 from raftdiff.storage.files import folder_size, write_file
 from raftdiff.storage.reference_matches import THUMBNAIL_SIDE, MatchStore
 from raftdiff.storage.samples import open_evaluation_store, open_seeds_store

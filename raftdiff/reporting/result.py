@@ -19,8 +19,8 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Evaluation, FinalPart, PairedEvaluation, RoundReport, Sample
 from raftdiff.runtime.checks import Check
 from raftdiff.storage.blind_votes import read_blind_test
-from raftdiff.storage.metrics import find_comfyui_lora, flatten_metrics
 from raftdiff.storage.reference_matches import MatchStore
+from raftdiff.storage.run_status import find_comfyui_lora
 from raftdiff.storage.samples import open_evaluation_store
 from raftdiff.verdict.history import History
 from raftdiff.verdict.verdict import Verdict, collect_evidence, compute_run_verdict, list_standing_reports
@@ -34,7 +34,7 @@ from .pages import render_page
 from .previews import Previews, read_previews
 from .run_record import RunRecord, read_run_record
 from .sidecars import list_sidecars
-from .tables import MetricRow, build_metric_rows
+from .tables import MetricRow, build_metric_rows, flatten_metrics
 from .usage import PATH_PLACEHOLDER, describe_requirements, describe_usage
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import Literal, NamedTuple
 
-from raftdiff.core.types import Evaluation, Interval, Modality
+from raftdiff.core.types import Evaluation, Interval, Modality, RoundReport
 from raftdiff.runtime.processes.terminal import Table, to_literal_text
 from raftdiff.verdict.evaluation import HELD_OUT_PAIRS, PREDICTION_NORM, TRUNCATED
 
@@ -176,3 +176,18 @@ def build_results_table(
             gain = to_literal_text(row.gain, style=CHANGE_STYLES[row.verdict])
             table.add_row(row.metric, row.role, row.base, row.aligned, gain, row.interval)
     return table
+
+
+def flatten_metrics(report: RoundReport) -> dict[str, float]:
+    """Flatten the metrics of a round for an experiment tracker or a data frame.
+
+    Returns:
+        Scalars by names such as `train/loss` and `held-out/clip`. For all guidance scales but the first, names end in
+        `/guidance-<scale>`.
+    """
+    values = {f"train/{name}": value for name, value in report.training.items()}
+    values |= {f"samples/{name}": value for name, value in report.rewards.items()}
+    for index, evaluation in enumerate(report.evaluations):
+        suffix = f"/guidance-{evaluation.guidance_scale:g}" if index else ""
+        values |= {f"held-out/{name}{suffix}": interval.mean for name, interval in evaluation.metrics.items()}
+    return values | {f"seconds/{cost.stage}": cost.seconds for cost in report.costs}

@@ -183,7 +183,7 @@ def generate_missing(
         jobs: the samples to generate.
         store: the store to read from and write to.
         round: the round to store them under.
-        rewards: the remote ones among them score each batch while the next ones are generated.
+        rewards: those on other machines or devices score each batch while the next ones are generated.
         keeps_other_samples: whether shards with samples of other jobs stay, such as those of an evaluation with more
             seeds. Otherwise they count as missing, and may be replaced.
 

@@ -15,7 +15,7 @@ from raftdiff.storage.samples import SampleStore
 
 from .reward_values import score_shard
 
-MAX_QUEUED_BATCHES = 4  # for each remote reward; generation blocks while its queue is full
+MAX_QUEUED_BATCHES = 4  # for each reward; generation blocks while its queue is full
 POLL_INTERVAL_S = 0.1  # between checks of the stop request
 
 _ScoreFn = Callable[[Sequence[Sample], Reward], Callable[[], None]]
@@ -26,7 +26,7 @@ _ScoreFn = Callable[[Sequence[Sample], Reward], Callable[[], None]]
 def score_in_background(
     rewards: Sequence[WeightedReward], store: SampleStore, round: int, batch_size: int, stop: StopRequest
 ) -> Iterator[Callable[[Sequence[Sample]], None]]:
-    """Context manager that scores batches with each remote reward, in one thread for each reward.
+    """Context manager that scores batches with each reward on another machine or device, in a thread for each.
 
     On exit, it waits for the threads. If the block raises, it does not wait and saves no more scores; the remaining
     samples are scored later.
@@ -38,7 +38,10 @@ def score_in_background(
         Exception: the first exception in a thread, at the next submission or on exit.
     """
     score = partial(score_shard, store=store, round=round, batch_size=batch_size)
-    threads = [_RewardThread(weighted.reward, score, stop) for weighted in rewards if weighted.reward.is_remote]
+    elsewhere = [
+        weighted.reward for weighted in rewards if weighted.reward.is_remote or weighted.reward.is_on_other_device
+    ]
+    threads = [_RewardThread(reward, score, stop) for reward in elsewhere]
 
     def submit(samples: Sequence[Sample]) -> None:
         for thread in threads:

@@ -47,7 +47,7 @@ def sample_candidates(
         teacher: a model that generates the samples instead of the policy.
         max_prompts: to take only the first prompts of the round, as a run does that is short of time.
         context: in a run, its processes, which must all call this, and its store. Stored samples are reused.
-        rewards: in a run, its rewards. The remote ones score each batch while the next ones are generated.
+        rewards: in a run, its rewards. Those on other machines or devices score while the next batch is generated.
 
     Returns:
         The samples, ordered by prompt. Their tensors are on the CPU, or with a `context` in its store.

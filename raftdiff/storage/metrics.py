@@ -20,7 +20,6 @@ from raftdiff.core.types import FinalPart, PairedEvaluation, RoundReport, StageC
 from .checkpoints import CheckpointManager
 from .checksums import CHECKSUM_PLACEHOLDER, add_checksum, read_verified
 from .files import read_file, remove, write_file
-from .manifests import MANIFEST, read_meta
 
 
 def append_metrics(path: Path, report: RoundReport) -> None:
@@ -125,48 +124,6 @@ def parse_metrics(data: bytes, path: Path) -> list[RoundReport]:
     return reports
 
 
-def is_finished(run_folder: Path) -> bool:
-    """Return True if a run has exported its LoRA and has not trained another round since.
-
-    Raises:
-        DataError: as in `read_metrics`.
-    """
-    try:
-        rounds = read_meta(RunPaths(run_folder).lora)["rounds"]
-    except (OSError, KeyError):  # `check_manifest, is_intact` reports a corrupt manifest when the LoRA is used
-        return (RunPaths(run_folder).lora / MANIFEST).exists()
-    return all(report.round <= rounds for report in read_metrics(RunPaths(run_folder).metrics))
-
-
-def read_failed_stage(run_folder: Path) -> str | None:
-    """Return `sample` or `evaluate` if a run exported its LoRA after an error in that stage, or else None."""
-    try:
-        return read_meta(RunPaths(run_folder).lora).get("failed_stage")
-    except OSError:
-        return None
-
-
-def needs_resume(run_folder: Path) -> bool:
-    """Return True if a run is not finished, or lacks its last evaluation. See `is_finished` for errors."""
-    return not is_finished(run_folder) or read_failed_stage(run_folder) == "evaluate"
-
-
-def find_comfyui_lora(run_folder: Path, round: int | None = None) -> Path | None:
-    """Find the file for ComfyUI that a run wrote with its folder `lora`, even if the run has been renamed since.
-
-    With `round`, a file of any other round is ignored.
-    """
-    try:
-        meta = read_meta(RunPaths(run_folder).lora)
-    except OSError:
-        return None
-    if round not in (None, meta.get("round")):
-        return None
-    # A run folder may come from someone else, so the name must not lead out of it.
-    files = (file for file in run_folder.glob("*.safetensors") if file.is_file() and not file.is_symlink())
-    return next((file for file in files if file.name == meta.get("comfyui_lora")), None)
-
-
 def read_finished_reports(run_folder: Path) -> list[RoundReport]:
     """Read the round reports of a run, and verify them against the copy in its latest checkpoint.
 
@@ -211,18 +168,3 @@ def _null_to_nan(value: object) -> object:
     if isinstance(value, list):
         return [_null_to_nan(item) for item in value]
     return math.nan if value is None else value
-
-
-def flatten_metrics(report: RoundReport) -> dict[str, float]:
-    """Flatten the metrics of a round for an experiment tracker or a data frame.
-
-    Returns:
-        Scalars by names such as `train/loss` and `held-out/clip`. For all guidance scales but the first, names end in
-        `/guidance-<scale>`.
-    """
-    values = {f"train/{name}": value for name, value in report.training.items()}
-    values |= {f"samples/{name}": value for name, value in report.rewards.items()}
-    for index, evaluation in enumerate(report.evaluations):
-        suffix = f"/guidance-{evaluation.guidance_scale:g}" if index else ""
-        values |= {f"held-out/{name}{suffix}": interval.mean for name, interval in evaluation.metrics.items()}
-    return values | {f"seconds/{cost.stage}": cost.seconds for cost in report.costs}

@@ -13,9 +13,10 @@ from raftdiff.assembly.resolve import create_algorithm, resolve
 from raftdiff.assembly.triggers import resolve_triggers
 from raftdiff.config.comparison import CompareConfig, load_compare_config
 from raftdiff.config.loading import diff_configs, has_earlier_format, keep_default_rounds, load_saved_config
-from raftdiff.config.open_settings import close_triggers, fill_open_settings
+from raftdiff.config.open_settings import fill_open_settings
 from raftdiff.config.paths import expand_path
 from raftdiff.config.schema import RunConfig
+from raftdiff.config.triggers import close_triggers
 from raftdiff.core.errors import ConfigError, ResumeError
 from raftdiff.core.reward import Reward
 from raftdiff.loop.folder.fingerprints import check_same_evaluation
@@ -25,7 +26,7 @@ from raftdiff.reporting.comparison import write_results
 from raftdiff.reporting.comparison_report import write_comparison_report
 from raftdiff.reporting.outcomes import Comparison, RunOutcome, read_outcome, summarize_methods
 from raftdiff.runtime.processes.interrupts import Interrupted
-from raftdiff.storage.metrics import needs_resume
+from raftdiff.storage.run_status import needs_resume
 from raftdiff.storage.samples import open_baseline_store, open_evaluation_store
 
 from .progress import DisplayFactory, create_logging_display

@@ -42,8 +42,9 @@ from raftdiff.runtime.processes.sharding import is_sharded
 from raftdiff.storage.blind_votes import read_blind_test
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.manifests import is_intact
-from raftdiff.storage.metrics import is_finished, read_finished_reports
+from raftdiff.storage.metrics import read_finished_reports
 from raftdiff.storage.reference_matches import MatchStore
+from raftdiff.storage.run_status import is_finished
 from raftdiff.verdict.choice import correct_for_choice
 from raftdiff.verdict.history import History
 from raftdiff.verdict.verdict import Verdict, collect_evidence, judge_model, list_standing_reports

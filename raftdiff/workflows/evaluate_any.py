@@ -31,10 +31,10 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward, WeightedReward
 from raftdiff.core.types import FinalPart, PairedEvaluation, Prompt
 from raftdiff.data.prompts import PromptSource
-from raftdiff.loop.budget import count_many_seed_images
 from raftdiff.loop.evaluation.final_evaluation import FinalEvaluation
 from raftdiff.loop.evaluation.many_seeds import draw_many_seeds
 from raftdiff.loop.evaluation.references import set_reward_baselines
+from raftdiff.loop.evaluation_size import count_many_seed_images
 from raftdiff.loop.trial import check_rewards_score_alone
 from raftdiff.reporting.cautions import add_cautions
 from raftdiff.reporting.report import write_evaluation_report

@@ -36,7 +36,7 @@ from raftdiff.functional.seeds import derive_sample_seed
 from raftdiff.principles import Principle, load_principles
 from raftdiff.reward_models.judges.judge import Judge, PairJudgment, Usage, build_judge
 from raftdiff.runtime.devices.torch_state import default_torch_state
-from raftdiff.runtime.network.endpoint import strip_credentials
+from raftdiff.runtime.network.credentials import strip_credentials
 from raftdiff.runtime.network.hub_kernels import block_hub_kernels
 from raftdiff.storage.file_errors import check_writable
 from raftdiff.storage.files import read_file, write_file

@@ -16,7 +16,8 @@ from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RunConfig
 from raftdiff.core.commands import format_command
 from raftdiff.core.errors import ConfigError, ResumeError, WeightsError
 from raftdiff.storage.manifests import check_manifest
-from raftdiff.storage.metrics import is_finished, read_finished_reports
+from raftdiff.storage.metrics import read_finished_reports
+from raftdiff.storage.run_status import is_finished
 from raftdiff.verdict.verdict import compute_run_verdict
 
 from .runs import RunLike, resolve_run_config

@@ -14,7 +14,8 @@ from accelerate.utils import patch_environment, prepare_simple_launcher_cmd_env
 
 from raftdiff.config.loading import load_config
 from raftdiff.runtime.processes.distributed import detect_lost_peers
-from raftdiff.storage.metrics import is_finished, read_metrics
+from raftdiff.storage.metrics import read_metrics
+from raftdiff.storage.run_status import is_finished
 from support.cli import run_cli
 from support.processes import kill_on_open, run_on_nodes
 from support.timeouts import HANG_TIMEOUT_S

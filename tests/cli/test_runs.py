@@ -8,7 +8,7 @@ import pytest
 
 from raftdiff.config.loading import load_config
 from raftdiff.config.paths import find_unused_name
-from raftdiff.storage.metrics import is_finished
+from raftdiff.storage.run_status import is_finished
 from support.cli import run_cli, run_cli_failing
 from support.disk import limit_file_size
 

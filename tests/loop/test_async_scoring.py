@@ -58,14 +58,17 @@ class SignalingPolicy(ThreeWeights):
 
 
 @pytest.mark.integration
-def test_scoring_overlaps_generation(tmp_path):
+@pytest.mark.parametrize("is_remote", [True, False], ids=["machine", "device"])
+def test_scoring_overlaps_generation(tmp_path, is_remote):
     policy, overlapped = SignalingPolicy(), []
 
     def wait(samples: Sequence[Sample]) -> None:
         if samples[0].id.startswith("0001"):
             overlapped.append(policy.third.wait(timeout=HANG_TIMEOUT_S))
 
-    run_rounds(run_of(tmp_path, RemoteRedness(wait), policy))
+    reward = RemoteRedness(wait, is_remote=is_remote)
+    reward.is_on_other_device = not is_remote
+    run_rounds(run_of(tmp_path, reward, policy))
     assert overlapped == [True, True]
 
 

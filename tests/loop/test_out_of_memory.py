@@ -18,7 +18,7 @@ from raftdiff.core.types import Example, Sample
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.reporting.result import Result
-from raftdiff.storage.metrics import flatten_metrics
+from raftdiff.reporting.tables import flatten_metrics
 from raftdiff.verdict.diversity import compute_pixel_features
 from support.tiny_runs import make_pipeline_run, make_tiny_config, read_exported_adapter
 from support.tiny_text import make_text_config, make_text_run

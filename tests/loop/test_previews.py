@@ -18,7 +18,7 @@ from raftdiff.assembly.resolve import create_algorithm, resolve
 from raftdiff.config.loading import load_preset
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Prompt
-from raftdiff.loop.budget import is_preview_due
+from raftdiff.loop.previews import is_preview_due
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.display import NotebookDisplay, TerminalDisplay
 from raftdiff.reporting.previews import CELL_SIDE, GAP, LINE_HEIGHT, choose_previews, thin_rounds

@@ -377,7 +377,7 @@ def test_gain_within_the_noise_does_not_stop_a_run(tmp_path):
 def test_block_between_evaluations_is_evaluated_if_its_own_scores_fell(
     tmp_path, monkeypatch, block_rounds, offsets, evaluated_rounds
 ):
-    monkeypatch.setattr("raftdiff.loop.budget.SAMPLES_PER_BLOCK", 64 * block_rounds)
+    monkeypatch.setattr("raftdiff.loop.blocks.SAMPLES_PER_BLOCK", 64 * block_rounds)
     evaluation = {"every": 10, "seeds_per_prompt": 3}
     run, _ = make_scripted_run(tmp_path, offsets, evaluation=evaluation)
     assert [report.round for report in run_rounds(run).reports if report.evaluations] == evaluated_rounds

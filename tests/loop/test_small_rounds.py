@@ -12,7 +12,7 @@ from raftdiff.assembly.checks import InputCounts
 from raftdiff.assembly.resolve import create_algorithm, resolve
 from raftdiff.config.loading import load_preset
 from raftdiff.config.schema import RunConfig
-from raftdiff.loop.budget import ends_block
+from raftdiff.loop.blocks import ends_block
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.trial import run_trial_step
 from raftdiff.planning.static_plan import build_static_plan
@@ -35,7 +35,7 @@ PASSES_PER_ROUND = 2 * 2 * 2  # prompts, samples and rollout steps
 @pytest.fixture(autouse=True, scope="module")
 def blocks_of_four_rounds():
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raftdiff.loop.budget.SAMPLES_PER_BLOCK", 16)
+        patch.setattr("raftdiff.loop.blocks.SAMPLES_PER_BLOCK", 16)
         yield
 
 

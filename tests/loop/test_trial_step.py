@@ -150,6 +150,13 @@ def test_reward_that_raises_for_one_prompt_passes(tmp_path: Path):
     run_trial_step(make_three_weights_run(make_tiny_config(tmp_path), reward=reward))
 
 
+def test_reward_on_other_device_is_called(tmp_path: Path):
+    reward = FunctionReward(lambda images, prompts: 1 / 0, "broken")
+    reward.is_on_other_device = True
+    with pytest.raises(ScoringError, match=r"reward 'broken'.*ZeroDivisionError"):
+        run_trial_step(make_three_weights_run(make_tiny_config(tmp_path), held_out_rewards=[reward]))
+
+
 def test_remote_reward_is_not_called(tmp_path: Path):
     calls = []
     remote = FunctionReward(lambda images, prompts: calls.append(prompts), "paid")

@@ -30,7 +30,7 @@ from raftdiff.core.types import Example, Prompt, Sample, pad_rows
 from raftdiff.pipelines.language import sampler
 from raftdiff.pipelines.language.model import LanguageModel, check_weights_dtype, load_language_model
 from raftdiff.pipelines.language.policy import LanguagePolicy
-from raftdiff.pipelines.language.sampler import sample_tokens
+from raftdiff.pipelines.language.token_sampling import sample_tokens
 from raftdiff.pipelines.lora.apply import load_lora, remove_policy_lora
 from raftdiff.training.learner import Learner
 from support.algorithms import make_dpo, make_learner

@@ -479,4 +479,6 @@ class TestFunction:
 )
 def test_reward_on_other_device_overlaps_generation(own, device, elsewhere):
     options = {"model": "shapes"} | ({"device": own} if own else {})
-    assert build_reward(RewardConfig(name="clip", options=options), device=device).reward.is_remote is elsewhere
+    reward = build_reward(RewardConfig(name="clip", options=options), device=device).reward
+    assert reward.is_on_other_device is elsewhere
+    assert not reward.is_remote

@@ -21,7 +21,7 @@ from raftdiff.core.policy import AdaptedSampler
 from raftdiff.core.references import ReferenceReward
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import FinalPart, PairedEvaluation, Prompt, Sample
-from raftdiff.loop.budget import count_full_size_ratio
+from raftdiff.loop.evaluation_size import count_full_size_ratio
 from raftdiff.loop.run import Run
 from raftdiff.runtime.devices.batches import explain_out_of_memory
 from raftdiff.runtime.processes.distributed import detect_lost_peers, shared_temporary_directory

@@ -11,11 +11,13 @@ import torch
 from raftdiff.core.policy import Policy
 from raftdiff.core.types import Sample, TrainingNoise
 from raftdiff.functional.seeds import derive_sample_seed
-from raftdiff.loop.budget import HELD_OUT_LOSS, NUM_NOISE_DRAWS
 from raftdiff.loop.run import Run
+from raftdiff.loop.stop_conditions import HELD_OUT_LOSS
 from raftdiff.runtime.processes.distributed import all_reduce_mean
 from raftdiff.stages.context import Context
 from raftdiff.storage.sample_shards import read_examples
+
+NUM_NOISE_DRAWS = 8  # of noise and timesteps for each held-out image, the same for every model
 
 
 @torch.no_grad()

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import RoundReport
-from raftdiff.loop.budget import count_rounds_per_checkpoint
+from raftdiff.loop.blocks import count_rounds_per_checkpoint
 from raftdiff.loop.run import Run
 from raftdiff.stages.context import Context
 

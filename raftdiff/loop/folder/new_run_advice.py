@@ -22,7 +22,7 @@ from raftdiff.core.errors import (
 from raftdiff.core.layout import RunPaths
 from raftdiff.loop.run import Run
 from raftdiff.storage.manifests import is_intact, read_meta
-from raftdiff.storage.metrics import is_finished
+from raftdiff.storage.run_status import is_finished
 
 SHAPE_SETTINGS = {"method", "rank", "targets", "text_encoders"}  # of `adapter`; `init_from` cannot change them
 DEVICE_SETTINGS = ("device", "dtype", "quantization", "attention", "offload", "compile")  # of `model`

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 
+from raftdiff.core.errors import truncate
 from raftdiff.core.types import RoundReport, Sample
 from raftdiff.reporting.report import write_report
 from raftdiff.reporting.result import Result
@@ -58,3 +60,12 @@ def _describe_missing_samples(report: RoundReport, samples: Sequence[Sample]) ->
         f"evaluation of round {report.round}: the store has only {len(samples)} of {num_evaluated} samples (files are "
         "corrupt or missing)"
     )
+
+
+@contextmanager
+def log_write_errors(description: str, log: Callable[[str], None]) -> Iterator[None]:
+    """Log and suppress exceptions, so that a failed report or model card does not fail the run."""
+    try:
+        yield
+    except Exception as error:
+        log(f"{description} could not be written: {type(error).__name__}: {truncate(str(error))}")

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 import json
 import logging
-import os
 import random
-import re
 import threading
 from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -17,13 +14,12 @@ from contextlib import aclosing, suppress
 from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, TypeVar
-from urllib.parse import urlsplit, urlunsplit
 
 import httpx2
 
-from raftdiff.config.key_hosts import format_key_advice, is_key_for
 from raftdiff.core.errors import ConfigError, EndpointError, escape_control_characters, truncate
 
+from .credentials import Credentials, strip_credentials
 from .server_errors import PAYMENT_REQUIRED_STATUS, RATE_LIMIT_STATUS, ServerError, parse_seconds, read_server_error
 
 if TYPE_CHECKING:
@@ -33,7 +29,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
 Request = Mapping[str, object]
-LOOPBACK = ("127.0.0.1", "localhost", "::1")
 MAX_WAIT_S = 60.0  # before a retry
 HEALTH_CHECK_TIMEOUT_S = 10.0
 MAX_RESPONSE_BYTES = 4 * 2**20  # the longest valid responses are texts of a few thousand tokens
@@ -42,7 +37,6 @@ SERVER_DOWN_STATUSES = (502, 503)  # what a proxy returns for a server that is d
 REJECTION_STATUSES = (400, 403, 422, 500)  # for a field or a value that a server does not support or permit
 REQUEST_TIMEOUT_STATUS = 408
 MAX_LOGGED_REASONS = 3
-MIN_SECRET_LENGTH = 6  # characters; shorter keys, such as EMPTY, are placeholders for servers that accept any key
 
 
 class RequestError(Exception):
@@ -118,27 +112,8 @@ class Endpoint:
         self.base_url = strip_credentials(base_url)
         self.url = f"{self.base_url.rstrip('/')}/{path}"
         self._headers = {"Accept-Encoding": "identity"}  # so that a small response cannot decompress to a huge one
-        key = os.environ.get(server.api_key_env, "").strip()
-        self._key_advice = ""
-        if key and not is_key_for(server.api_key_env, base_url):
-            self._key_advice = f"; {format_key_advice(server.api_key_env, base_url)}"
-            key = ""
-        if not (key.isascii() and key.isprintable()):
-            raise ConfigError(
-                f"the key in {server.api_key_env} has characters that are not allowed in a request: set it again"
-            )
-        if key and url.scheme != "https" and url.host not in LOOPBACK:
-            raise ConfigError(
-                f"the key in {server.api_key_env} would be sent unencrypted to {self.base_url}: use an https URL"
-            )
-        if key:
-            self._headers["Authorization"] = f"Bearer {key}"
-        basic_credentials = ""
-        if url.userinfo:
-            basic_credentials = base64.b64encode(f"{url.username}:{url.password or key}".encode()).decode()
-            self._headers["Authorization"] = f"Basic {basic_credentials}"
-        percent_encoded_password = url.userinfo.decode().partition(":")[2]
-        self._secret_pattern = _compile_secret_pattern({key, basic_credentials, url.password, percent_encoded_password})
+        self._credentials = Credentials(base_url, url, server.api_key_env)
+        self._headers |= self._credentials.headers
         self._ssl_context = httpx2.create_ssl_context()  # once, because loading the certificates takes 50 ms
         self._server = server
         self._server_name = server_name
@@ -207,7 +182,7 @@ class Endpoint:
             return answer
         server = f"the {self._server_name} at {self.url}"
         if answer.status in REJECTION_STATUSES:
-            key_advice = "" if answer.status == 403 else self._key_advice  # the reason has it already
+            key_advice = "" if answer.status == 403 else self._credentials.key_advice  # the reason has it already
             raise RejectedProbeError(f"{server} rejects a test request ({answer}){self._advice}{key_advice}")
         raise EndpointError(f"{server} fails on a test request ({answer}): fix it, or change {self._setting}")
 
@@ -300,7 +275,7 @@ class Endpoint:
         """Return the first choice of a response with secrets redacted, and add its token usage to the totals."""
         try:
             response = json.loads(body)
-            choice = self._redact(response["choices"][0])
+            choice = self._credentials.redact(response["choices"][0])
             model = self._sanitize(str(response.get("model") or ""))
             usage = response.get("usage") or {}
             prompt_tokens = _parse_token_count(usage.get("prompt_tokens"))
@@ -329,8 +304,8 @@ class Endpoint:
         server = f"the {self._server_name} at {self.url}"
         detail = self._sanitize(body.decode("utf-8", errors="replace"))[:200]
         error = read_server_error(body) or ServerError()
-        if status == 401 and self._key_advice:
-            return ConfigError(f"{server} asks for a key (HTTP 401){self._key_advice}")
+        if status == 401 and self._credentials.key_advice:
+            return ConfigError(f"{server} asks for a key (HTTP 401){self._credentials.key_advice}")
         if status == 401:
             return ConfigError(f"{server} rejects the key (HTTP 401): set {self._server.api_key_env}")
         if status == 404:
@@ -339,7 +314,7 @@ class Endpoint:
         if status == PAYMENT_REQUIRED_STATUS or error.is_out_of_quota:
             return EndpointError(f"{server} has no quota left for you (HTTP {status}: {detail}): raise it, and resume")
         return RequestError(
-            f"HTTP {status}: {detail}{self._key_advice if status == 403 else ''}",
+            f"HTTP {status}: {detail}{self._credentials.key_advice if status == 403 else ''}",
             retryable=status in (REQUEST_TIMEOUT_STATUS, RATE_LIMIT_STATUS) or status >= 500,
             after=max(retry_after_s, error.delay_s),
             unreachable=status in SERVER_DOWN_STATUSES,
@@ -348,48 +323,7 @@ class Endpoint:
 
     def _sanitize(self, text: str) -> str:
         """Put a text from the server or a library on one line, without secrets or control characters."""
-        return escape_control_characters(truncate(self._redact(text)))
-
-    def _redact(self, value: Json) -> Json:
-        """Replace the secrets in the strings of a JSON value."""
-        if isinstance(value, str):
-            return self._secret_pattern.sub("[hidden]", value)
-        if isinstance(value, dict):
-            return {self._redact(name): self._redact(item) for name, item in value.items()}
-        if isinstance(value, list):
-            return [self._redact(item) for item in value]
-        return value
-
-
-def _compile_secret_pattern(candidates: set[str]) -> re.Pattern[str]:
-    """Compile a pattern that matches any of the secrets that are long enough to be real."""
-    secrets = [secret for secret in candidates if len(secret) >= MIN_SECRET_LENGTH]
-    if not secrets:
-        return re.compile("(?!)")  # never matches
-    secrets.sort(key=len, reverse=True)  # longest first, because one may contain another
-    return re.compile("|".join(_escape_secret(secret) for secret in secrets))
-
-
-def _escape_secret(secret: str) -> str:
-    r"""Return a regex for a secret that also matches its JSON escapes: `\/` for `/`, `\u002d` for `-`."""
-    return "".join(rf"(?:\\?{re.escape(character)}|(?i:\\u{ord(character):04x}))" for character in secret)
-
-
-def strip_credentials(url: str) -> str:
-    """Remove the user name and password from a URL.
-
-    >>> strip_credentials("https://me:secret@example.com/v1")
-    'https://example.com/v1'
-
-    Returns:
-        The URL without credentials, or `[hidden]` if it cannot be parsed and contains an `@`.
-    """
-    try:
-        parts = urlsplit(url)
-    except ValueError:  # not a URL
-        return "[hidden]" if "@" in url else url
-    host = parts.netloc.rpartition("@")[2]
-    return urlunsplit(parts._replace(netloc=host))
+        return escape_control_characters(truncate(self._credentials.redact(text)))
 
 
 def _parse_url(raw_url: str, setting: str) -> httpx2.URL:

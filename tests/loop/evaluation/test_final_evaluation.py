@@ -27,7 +27,8 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run, open_run
 from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.reward_models.function import FunctionReward
-from raftdiff.storage.metrics import needs_resume, parse_metrics, read_metrics
+from raftdiff.storage.metrics import parse_metrics, read_metrics
+from raftdiff.storage.run_status import needs_resume
 from raftdiff.storage.samples import open_evaluation_store
 from raftdiff.workflows.evaluate import evaluate_lora
 from support.tiny_runs import (

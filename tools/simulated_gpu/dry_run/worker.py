@@ -93,7 +93,7 @@ def track_stages(tracker: UsageTracker) -> list[Usage]:
 
     CostTracker.stage = stage  # type: ignore[method-assign, assignment]
     wrap_in_context("raftdiff.loop.folder.publishing:publish_round", lambda: tracker.track("checkpoint"))
-    wrap_in_context("raftdiff.loop.folder.publishing:finish_run", lambda: tracker.track("export"))
+    wrap_in_context("raftdiff.loop.folder.export:finish_run", lambda: tracker.track("export"))
     return after_training
 
 

@@ -1,0 +1,108 @@
+"""Build the `RoundReport` of a round from its scored samples, its training metrics and its costs."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+import numpy as np
+import torch
+
+from raftdiff.core.reward_history import RewardHistory
+from raftdiff.core.types import Evaluation, Example, Group, Phase, RoundReport, ScoredSample
+from raftdiff.functional.objectives import compute_evaluation_scores
+from raftdiff.runtime.devices.batches import group_indices
+from raftdiff.stages.context import Context
+from raftdiff.verdict.evaluation import TRUNCATED, is_truncated
+
+from .run import Run
+
+
+def summarize_round(
+    run: Run,
+    context: Context,
+    round: int,
+    phase: Phase,
+    groups: Sequence[Group],
+    history: RewardHistory,
+    num_examples: int,
+    training: Mapping[str, float],
+    base: Evaluation,
+) -> RoundReport:
+    """Build the report of a round from its stages up to training. All processes must call this.
+
+    The costs since the last report are collected and reset. `base` sets the scale of the combined reward.
+    """
+    if run.algorithm.trains_on == "samples and data":
+        groups = _exclude_user_data(groups, run.data)  # the round did not generate it
+    all_samples: list[ScoredSample] = []
+    scored_samples: list[ScoredSample] = []
+    for group in groups:
+        all_samples.extend(group.samples)
+        scored_samples.extend(group.scored)
+    num_invalid = sum(scored.sample.invalid_reason is not None for scored in all_samples)
+    can_skip_prompts = len(run.prompts) > (run.config.prompts.per_round or math.inf)
+    return RoundReport(
+        round=round,
+        requested=len(all_samples),
+        scored=len(scored_samples),
+        failed=len(all_samples) - len(scored_samples) - num_invalid,
+        skipped=num_invalid,
+        selected=num_examples,
+        rewards=_compute_reward_means(run, scored_samples, base) if scored_samples else {},
+        training=training,
+        costs=context.collect_costs(),
+        phase=phase,
+        moments=history.moments,
+        tied_prompts=history.tied_prompts.get(round, ()) if can_skip_prompts else (),
+    )
+
+
+def summarize_base(run: Run, context: Context, evaluations: tuple[Evaluation, ...]) -> RoundReport:
+    """Build the report of round 0 from the base model's evaluations. All processes must call this."""
+    report = summarize_round(
+        run,
+        context,
+        0,
+        Phase(sampled_round=0),
+        groups=[],
+        history=RewardHistory(),
+        num_examples=0,
+        training={},
+        base=evaluations[0],
+    )
+    return replace(report, evaluations=evaluations)
+
+
+def _exclude_user_data(groups: Sequence[Group], data: Sequence[Example]) -> list[Group]:
+    data_ids = {example.sample.id for example in data}
+    filtered = []
+    for group in groups:
+        generated = tuple(scored for scored in group.samples if scored.sample.id not in data_ids)
+        filtered.append(replace(group, samples=generated))
+    return filtered
+
+
+def _compute_reward_means(run: Run, scored_samples: Sequence[ScoredSample], base: Evaluation) -> dict[str, float]:
+    means = {}
+    for name in dict.fromkeys(name for scored in scored_samples for name in scored.scores):
+        values = [scored.scores[name] for scored in scored_samples if name in scored.scores]
+        means[name] = float(np.mean(values))
+    reward_N = _combine_as_in_evaluations(run, scored_samples, base)
+    by_prompt = group_indices(scored.sample.prompt.id for scored in scored_samples)
+    means["reward"] = float(reward_N.mean())
+    means["best_of_group"] = float(np.mean([float(reward_N[indices].max()) for indices in by_prompt]))
+    means["log_ratio"] = float(np.mean([scored.log_ratio for scored in scored_samples]))
+    if all(scored.sample.completion is not None for scored in scored_samples):
+        means[TRUNCATED] = float(np.mean([is_truncated(scored.sample) for scored in scored_samples]))
+    return means
+
+
+def _combine_as_in_evaluations(run: Run, samples: Sequence[ScoredSample], base: Evaluation) -> torch.Tensor:
+    """Return combined rewards [N] on the scale of all rounds. Those that selection ranks by can have a mean of 0."""
+    weights = run.reward_weights
+    values = {name: torch.tensor([scored.scores.get(name, math.nan) for scored in samples]) for name in weights}
+    inapplicable = {name: value_N.isnan() for name, value_N in values.items()}
+    scores = compute_evaluation_scores(values, weights, run.config.combine_method, base=base, inapplicable=inapplicable)
+    return scores["reward"]

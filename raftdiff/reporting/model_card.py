@@ -130,7 +130,7 @@ def format_model_card(
 
     Args:
         result: the result of the run.
-        has_preview: whether `PREVIEW_FILE` is beside the card.
+        has_preview: whether `PREVIEW_FILE` is beside the model card.
         difference: how the reloaded model differs from the trained one, if verification failed.
         strength: the factor by which an export has scaled the run's LoRA.
         round: the round of an export, if it is not of the LoRA that the result describes.

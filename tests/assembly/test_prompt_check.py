@@ -41,7 +41,7 @@ def test_check_is_added_if_needed_and_is_never_a_trained_reward(trained, held_ou
     assert not check.has_failed
 
 
-def test_run_without_the_model_says_so_also_after_a_resume_with_it(tmp_path, monkeypatch):
+def test_summary_names_the_missing_check_even_if_its_model_is_there_on_resume(tmp_path, monkeypatch):
     config = make_tiny_config(tmp_path, rounds=1, model={"path": "me/model"})
     assert PROMPTS_NOT_CHECKED in run_rounds(make_pipeline_run(config)).verdict.summary
     monkeypatch.setattr(MODELS, [model_path("shapes", "clip")])

@@ -60,7 +60,7 @@ def test_invalid_strength_is_rejected(run, strength):
 
 
 @pytest.mark.parametrize("round", [None, 1])
-def test_card_of_a_scaled_export_says_so(run, round):
+def test_model_card_of_a_scaled_export_states_its_strength(run, round):
     card = (raftdiff.export_lora(run.folder, strength=0.7, round=round) / "README.md").read_text(encoding="utf-8")
     assert "**Strength:** 1. These weights are already scaled to 0.7" in card
     assert ("**Result:**" in card) == (round is None)

@@ -31,33 +31,24 @@ from raftdiff.storage.metrics import parse_metrics, read_metrics
 from raftdiff.storage.run_status import needs_resume
 from raftdiff.storage.samples import open_evaluation_store
 from raftdiff.workflows.evaluate import evaluate_lora
+from support.final_evaluation import PROMPTS, configure
 from support.tiny_runs import (
     RecordingDisplay,
     Redness,
     ThreeWeights,
     make_pipeline_run,
     make_three_weights_run,
-    make_tiny_config,
     make_tiny_pipeline,
     redness,
 )
 
 pytestmark = pytest.mark.integration
 
-PROMPTS = [f"prompt {index}" for index in range(8)]
 OTHER_PROMPTS = [f"other {index}" for index in range(6)]
 
 
 def noise(images: list[Any], prompts: list[str]) -> list[float]:
     return [zlib.crc32(image.tobytes()) / 2**32 for image in images]
-
-
-def configure(output: Path, rounds: int = 2, **evaluation: Any) -> RunConfig:
-    evaluation = {"seeds_per_prompt": 2, **evaluation}
-    sampling = {"samples_per_prompt": 4, "batch_size": 16}
-    return make_tiny_config(
-        output, rounds=rounds, prompts={"source": PROMPTS}, sampling=sampling, evaluation=evaluation
-    )
 
 
 def make_run(config: RunConfig, reward: Callable = redness, **kwargs: Any) -> Run:

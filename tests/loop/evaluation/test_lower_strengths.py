@@ -21,6 +21,7 @@ from raftdiff.reporting.result import Result
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.stages.generation import make_evaluation_jobs
 from raftdiff.storage.samples import open_evaluation_store
+from support.final_evaluation import PROMPTS, configure
 from support.tiny_runs import (
     ADAPTER_FILE,
     ThreeWeights,
@@ -31,8 +32,6 @@ from support.tiny_runs import (
 )
 
 pytestmark = pytest.mark.integration
-
-PROMPTS = [f"prompt {index}" for index in range(8)]
 
 
 class ScalableWeights(ThreeWeights):
@@ -49,13 +48,7 @@ def train(output: Path, limit: float, *, rounds=1, resume=False, policy=None, **
     def quality(images, prompts):
         return [PROMPTS.index(prompt) - 20.0 * (policy.color.detach().norm().item() > limit) for prompt in prompts]
 
-    config = make_tiny_config(
-        output,
-        rounds=rounds,
-        prompts={"source": PROMPTS},
-        sampling={"samples_per_prompt": 4, "batch_size": 16},
-        evaluation={"seeds_per_prompt": 2, "early_stopping": False, **evaluation},
-    )
+    config = configure(output, rounds, early_stopping=False, **evaluation)
     run = make_three_weights_run(config, policy=policy, held_out_rewards=[FunctionReward(quality, "quality")])
     return run_rounds(replace(run, load_snippet="load()"), resume=resume)
 

@@ -25,7 +25,7 @@ def add_endpoints(workspace: Workspace, voting: Voting) -> None:
     def list_models() -> dict:
         """List the base model, the LoRAs and the rewards."""
         models = workspace.refresh()
-        return {"base": models.model.path, "loras": list(models.loras), "rewards": models.reward_names}
+        return {"base": models.name, "loras": list(models.loras), "rewards": models.reward_names}
 
     def compare(settings: dict) -> list:
         """Generate a comparison. The settings are the fields of `raftdiff.app.settings.ComparisonSettings`."""

@@ -44,12 +44,9 @@ from .widgets import (
     on_edit,
     parse_link,
     progress_options,
+    run_js_after,
 )
 
-# Puts the record of the images in the address bar, to share them and to keep them after a reload.
-UPDATE_URL_JS = """(link) => {
-  if (link && document.body.dataset.tab === "compare") history.replaceState(null, "", link);
-}"""
 HINT = "Every model starts from the same noise, so all differences come from the model."
 CHANGED_HINT = "The form has their settings. Click Generate for new images from the present weights."
 
@@ -91,10 +88,11 @@ class CompareTab:
             self._open,
             [self.link, draft, *self._lora_fields],
             [*form.inputs, *form.axes, *outputs, self.pending],
-            js="(link, draft, ...fields) => [location.search, raftdiff.readDraft(), ...fields]",
+            js="(link, draft, ...fields) => [...raftdiff.startOpening(), ...fields]",
             trigger_mode="always_last",
             **options,
         )
+        run_js_after(opened, "() => raftdiff.finishOpening()")
         triggers = [form.generate_button.click, form.prompts.submit, *(weight.release for weight in form.weights)]
         triggers += [form.trigger.input, form.mix.input]
         reward_added = form.reward.select(self._add_reward, form.reward, form.rank_by, **options)
@@ -106,7 +104,7 @@ class CompareTab:
             uploaded.success(self._submit, form.inputs, outputs, **options),
             form.grid_button.click(self._submit, {*form.inputs, *form.axes}, outputs, **options),
         ):
-            event.success(None, self.link, None, js=UPDATE_URL_JS)
+            event.success(None, self.link, None, js="(link) => raftdiff.updateUrl(link)")
             finish_action(event)
             gallery.refresh_after(event)
         finish_action(form.cancel_button.click(self.requests.stop, None, None, **PRIVATE_EVENT))
@@ -115,12 +113,14 @@ class CompareTab:
 
     # -- opening the tab ------------------------------------------------------------------------------------------
 
-    def _open(self, link: str, draft_query: str, *values: Value) -> Updates:
+    def _open(self, request: gr.Request, link: str, draft_query: str, *values: Value) -> Updates:
         """Fill in the form for the run or the record in the link. Without either, tick the LoRAs that are new."""
         workspace = self.workspace
         params = parse_link(link)
         run = workspace.runs.open(params["run"]) if "run" in params else None
         record = ImageRecord.from_query(link.removeprefix("?"))
+        if run or record:
+            self.requests.stop(request)  # or its images would replace those of the link
         known_model = self.gallery.find_model(record) if record else None
         if run:
             workspace.select(run.config)
@@ -234,7 +234,7 @@ class CompareTab:
             for updates in generate(models, record, request):
                 yield updates | link
         except Cancelled:
-            yield {self.status: pages.render_status("Canceled. Completed images are shown below.")}
+            yield {self.status: pages.render_status("Canceled.")}
             return
         self.gallery.add_links([record], models.model)
 

@@ -25,9 +25,13 @@ SHOW_STAR_JS = """(change) => {
     star.dataset.action = action === "star" ? "unstar" : "star";
   }
 }"""
-SHOW_DETAILS_JS = """() => setTimeout(() => {
-  document.getElementById("rd-gallery-image")?.scrollIntoView({block: "nearest"});
-}, 100)"""
+# Scrolls to the details of a newly selected image before they are painted. Any later, they would move under a click.
+SHOW_DETAILS_JS = """let selectedId;
+new MutationObserver(() => {
+  const id = element.querySelector(".thumbnail[aria-pressed=true]")?.dataset.id;
+  if (id !== selectedId) document.getElementById("rd-gallery-image")?.scrollIntoView({block: "nearest"});
+  selectedId = id;
+}).observe(element, {subtree: true, childList: true, attributeFilter: ["aria-pressed"]});"""
 
 
 class GallerySection:
@@ -40,7 +44,7 @@ class GallerySection:
         """Add the components. The stars of the images on `board` work like those in the gallery."""
         with gr.Accordion("Gallery of earlier images", open=False, elem_id="rd-gallery-section") as accordion:
             view = gr.Radio(VIEWS, value="all", label="Show", container=False, elem_id="rd-gallery-view")
-            self.images = create_html(id="rd-gallery", js_on_load=SELECT_JS)
+            self.images = create_html(id="rd-gallery", js_on_load=SELECT_JS + SHOW_DETAILS_JS)
             self.more = gr.Button("Show more", visible=False, elem_id="rd-more-images")
         is_open = gr.State(False)
         selected_id = gr.State(None)
@@ -55,9 +59,7 @@ class GallerySection:
             outputs = [selected_id, change]
             clicked = html.select(self._on_image_click, selected_id, outputs, trigger_mode="multiple", **PRIVATE_EVENT)
             clicked.success(None, change, None, js=SHOW_STAR_JS)
-            refreshed = self.refresh_after(clicked)
-            if html is self.images:
-                refreshed.success(None, None, None, js=SHOW_DETAILS_JS)
+            self.refresh_after(clicked)
 
     def refresh_after(self, event: Dependency) -> Dependency:
         """Let an open gallery show what an event has changed."""

@@ -27,6 +27,7 @@ from .widgets import (
     get_browser_id,
     make_link,
     progress_options,
+    run_js_after,
 )
 
 BUTTONS = {"left": "← Left", "tie": "↑ Tie", "bad": "↓ Both bad", "right": "Right →"}
@@ -77,7 +78,7 @@ class VoteTab:
             events.append(button.click(self._vote, [gr.State(choice), *inputs], outputs, js=js, **options))
         get_project = "() => raftdiff.readBallot()[0]"
         for event in events:
-            event.then(None, None, None, js="() => raftdiff.finishVote()")
+            run_js_after(event, "() => raftdiff.finishVote()")
             event.success(self._prefetch, project, None, js=get_project, **PRIVATE_EVENT)
         if can_train:
             trained = self.train.click(self._train, project, link, js=get_project, concurrency_limit=1, **PRIVATE_EVENT)

@@ -77,6 +77,12 @@ def finish_action(event: Dependency, link: gr.Textbox | None = None) -> None:
     event.success(None, link, link, js="(link) => { raftdiff.finishAction(link); return ''; }")
 
 
+def run_js_after(event: Dependency, js: str) -> None:
+    """Run a function in the browser when an event has ended. Gradio's `then` does not follow a failure."""
+    event.success(None, None, None, js=js)
+    event.failure(None, None, None, js=js)
+
+
 def on_edit(field: Value) -> Value:
     """Return the event for an edit of a field. The `input` of a text box misses edits without a key, such as a drop."""
     return field.change if isinstance(field, gr.Textbox) else field.input

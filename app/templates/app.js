@@ -130,6 +130,22 @@
     return applies ? draft.query ?? "" : "";
   }
 
+  // The URL of Compare has the record of its images, to share them and to keep them after a reload. While a link is
+  // being opened, the images from before must not put theirs back.
+  let isOpening = false;
+  function startOpening() {
+    isOpening = true;
+    return [location.search, readDraft()];
+  }
+
+  function finishOpening() {
+    isOpening = false;
+  }
+
+  function updateUrl(link) {
+    if (link && !isOpening && document.body.dataset.tab === "compare") history.replaceState(null, "", link);
+  }
+
   // Edited captions go into a hidden field of the form, so that a click on Start right after an edit has them.
   let captionTimer;
   function saveCaption(box) {
@@ -171,6 +187,6 @@
   document.addEventListener("pointermove", pan);
   addEventListener("popstate", showTab);
   setTimeout(keepRefreshing, 2000);
-  window.raftdiff = {finishAction, finishVote, readBallot, readVoteLink, saveDraft, readDraft};
+  window.raftdiff = {finishAction, finishVote, readBallot, readVoteLink, saveDraft, startOpening, finishOpening, updateUrl};
   showTab();
 }

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from os.path import exists, expanduser, realpath
-from pathlib import Path
+from pathlib import Path, PureWindowsPath
 from typing import Literal
 
 from raftdiff.app.runs import RunIndex
@@ -25,6 +25,7 @@ from raftdiff.core.registry import REWARDS
 from raftdiff.core.types import Prompt
 from raftdiff.pipelines.diffusion.loading import load_empty_pipeline, resolve_config_path
 from raftdiff.pipelines.diffusion.loading.single_file import is_single_file
+from raftdiff.reporting.usage import get_public_name
 from raftdiff.reward_models.requirements import find_inapplicable, list_columns
 
 logger = logging.getLogger(__name__)
@@ -64,10 +65,11 @@ class ConfigTemplates:
         for run_config in (*self._templates, *run_configs):
             if run_config.model.modality == "image":
                 self._models.setdefault(run_config.model.path, run_config.model)
+        self._paths_by_label = {_shorten_path(path, self._models): path for path in self._models}
 
     def list_choices(self) -> list[str]:
-        """List the labels of the files, and the paths of the known models, starting with the app's."""
-        return [*self._files, *self._models]
+        """List the labels of the files and of the known models, starting with the app's model."""
+        return [*self._files, *self._paths_by_label]
 
     def list_rewards(self, model: ModelConfig) -> dict[str, RewardConfig]:
         """Return the rewards by name, with the options that the command line or the model's templates give them."""
@@ -87,9 +89,10 @@ class ConfigTemplates:
         choice = choice.strip().strip('"')  # Windows copies paths with quotes
         if file := self._files.get(choice):
             return file if get_goal(file) == goal else self.find_for_model(goal, file.model)
-        if choice not in self._models:
-            self._models[choice] = self._inspect_model(choice)
-        return self.find_for_model(goal, self._models[choice])
+        path = self._paths_by_label.get(choice, choice)
+        if path not in self._models:
+            self._models[path] = self._inspect_model(path)
+        return self.find_for_model(goal, self._models[path])
 
     def find_for_model(self, goal: Goal, model: ModelConfig) -> RunConfig:
         """Return the model's template for a goal, or else the goal's default preset, adapted to the model."""
@@ -168,6 +171,18 @@ class ConfigTemplates:
         resolved = Path(realpath(expanduser(path)))
         if not any(resolved.is_relative_to(folder.resolve()) for folder in config.model_folders):
             raise ConfigError("Type a Hub name, or a path in a folder that the app was given with --model-folder.")
+
+
+def _shorten_path(path: str, paths: Collection[str]) -> str:
+    """Label a model with as few of its folders as tell it from the other `paths`. A Hub id stays whole."""
+    if get_public_name(path) == path:
+        return path
+    parts = {each: PureWindowsPath(each.partition("?")[0]).parts for each in paths}  # with both kinds of slashes
+    others = [parts[each] for each in paths if get_public_name(each) != each and parts[each] != parts[path]]
+    length = 1
+    while any(other[-length:] == parts[path][-length:] for other in others):
+        length += 1
+    return "/".join(["…", *parts[path][-length:]])
 
 
 def _can_score(config: RunConfig, reward: RewardConfig, prompts: Sequence[Prompt]) -> bool:

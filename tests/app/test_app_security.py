@@ -421,6 +421,13 @@ def test_other_http_methods_are_rejected(app):
     assert not is_allowed_route("GET", "/gradio_api/file=/srv/own-not/x.png", "/srv/own")
 
 
+def test_page_and_api_name_the_model_without_its_path(app, client, runs):
+    assert client.predict(api_name="/models")["base"] == "model"
+    page = json.dumps(json.loads(request(app, "GET", "/config")[2]), ensure_ascii=False)
+    assert "…/model" in page
+    assert str(runs.parent) not in page
+
+
 def test_api_exposes_five_endpoints(client):
     assert set(client.view_api(return_format="dict")["named_endpoints"]) == {
         "/models",

@@ -8,6 +8,7 @@ import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -23,6 +24,8 @@ from support.browser import (
     expect,
     generate,
     open_tab,
+    set_number,
+    slow_generation,
     vote,
 )
 from support.tiny_app import (
@@ -152,6 +155,19 @@ def test_no_vote_is_cast_or_dropped_unseen(app, runs, visit):
 
 
 @pytest.mark.slow
+def test_vote_buttons_retry_after_a_failure(app, visit):
+    page = visit(app.url)
+    start_project(page, "retry")
+    page.wait_for_selector(NOT_BUSY)
+    with app.workspace.load().denoiser.register_forward_pre_hook(Mock(side_effect=torch.OutOfMemoryError)):
+        while not page.get_by_test_id("toast-body").filter(has_text="out of memory").count():
+            page.click("#rd-left")  # the first pairs may be ready
+            page.wait_for_selector(NOT_BUSY)
+    page.click("#rd-left")
+    expect(page.locator("#rd-pair img")).to_have_count(2)
+
+
+@pytest.mark.slow
 def test_leaderboard_fits_the_window(app, runs, visit):
     page = visit(app.url)
     start_project(page, "ranking")
@@ -206,7 +222,6 @@ def click_star(star: Any) -> None:
     expect(star).to_have_attribute("aria-pressed", "true")
 
 
-@pytest.mark.slow
 def test_favorites_and_links_give_the_same_images_after_a_restart(app, visit):
     page = visit(app.url + COMPARE + "&strengths=0:second&mix=1:first&mix=0:second")
     generate(page, seeds="3")
@@ -243,6 +258,24 @@ def test_favorites_and_links_give_the_same_images_after_a_restart(app, visit):
     assert read_images(page) == images
     expect(page.locator("#rd-use-mix input")).to_be_checked()
     app.restart(page)
+
+
+@pytest.mark.slow
+def test_link_replaces_a_comparison_in_progress(app, visit):
+    page = visit(app.url + COMPARE)
+    generate(page, "before", "0")
+    expect(page).to_have_url(re.compile("origin="))
+    link = page.locator("#rd-board details a").first.get_attribute("href")
+    unknown = link.replace("before", "unknown")
+    set_number(page, "#rd-steps", "150")
+    with slow_generation():
+        page.click("#rd-draw")
+        expect(page.locator("#rd-compare-status")).to_contain_text("Generating with")
+        page.evaluate("link => raftdiff.finishAction(link)", unknown)
+        expect(page.locator("#rd-board")).to_contain_text("Click Generate")
+        expect(page.locator("#rd-device")).to_contain_text("idle")
+    expect(page.locator("#rd-prompts textarea")).to_have_value("unknown")
+    assert page.url == app.url + unknown
 
 
 @pytest.mark.slow
@@ -310,7 +343,16 @@ def test_gallery_follows_new_images_and_restores_a_deleted_favorite(app, visit):
     generate(page, "a new image", "0-5")
     thumbnails = page.get_by_role("button", name="a new image")
     expect(thumbnails).to_have_count(18)
-    thumbnails.first.click()
+    # The page scrolls to the details before it paints them. A later scroll would move them away from under a click.
+    visible_fraction = thumbnails.first.evaluate("""thumbnail => new Promise(resolve => {
+        thumbnail.scrollIntoView({block: "end"});
+        thumbnail.click();
+        (function check() {
+            const box = document.getElementById("rd-gallery-image")?.getBoundingClientRect();
+            box ? resolve((innerHeight - box.top) / box.height) : requestAnimationFrame(check);
+        })();
+    })""")
+    assert visible_fraction >= 1
     details = page.locator("#rd-gallery-image")
     expect(details).to_be_in_viewport(ratio=0.9)
     expect(thumbnails.first).to_be_in_viewport()

@@ -222,6 +222,16 @@ def test_each_model_has_a_template_for_each_goal(tab):
             assert (get_goal(config), config.model.path, config.sampling.num_inference_steps) == (goal, model, steps)
 
 
+def test_choices_have_only_the_folders_that_tell_models_apart(tmp_path):
+    paths = {f"…/{name}": str(tmp_path / name) for name in ("a/merged", "b/merged", "shapes")}
+    files = [tmp_path / f"{index}.yaml" for index in range(len(paths))]
+    for file, path in zip(files, paths.values(), strict=True):
+        file.write_text(dump_saved_config(load_preset("demo").model_copy(update={"model": ModelConfig(path=path)})))
+    templates = ConfigTemplates(AppConfig(runs=tmp_path / "runs", configs=files), ModelConfig())
+    assert {*paths, "shapes"} <= set(templates.list_choices())
+    assert {label: templates.find("reward", label).model.path for label in paths} == paths
+
+
 def test_checkpoint_takes_the_preset_of_its_family(tab, tmp_path):
     path = tmp_path / "mine.safetensors"
     save_file({"model.diffusion_model.label_emb.0.0.weight": torch.zeros(1, 2816)}, path)
@@ -570,7 +580,7 @@ def test_model_is_not_loaded_onto_a_gpu_that_trains(voting, tmp_path, monkeypatc
     *_, shown = voting._open("", "", "", make_request())
     assert "GPU is training" in shown[voting.pair]
     voting._prefetch(voting.voting.find_latest().id)
-    assert "GPU is training" in compare._open("", "")[compare.results]
+    assert "GPU is training" in compare._open(make_request(), "", "")[compare.results]
     restarted = Workspace(workspace.config, "mps")
     assert restarted.model == workspace.model
     workspace.queue.stop("busy")

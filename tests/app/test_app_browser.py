@@ -233,6 +233,7 @@ def test_loras_and_rewards_can_be_added(app, runs, visit, tmp_path):
     [weights] = (runs / "first" / "lora").glob("*.safetensors")
     shutil.copy(weights, tmp_path / "dropped.safetensors")
     page = visit(app)
+    page.fill("#rd-prompts textarea", "a red circle")  # which shapes-oracle can score
     page.click("#rd-add-lora button")
     page.locator("#rd-add-lora input[type=file]").set_input_files(tmp_path / "dropped.safetensors")
     expect(page.locator("#rd-loras")).to_contain_text("dropped")

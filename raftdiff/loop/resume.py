@@ -53,6 +53,7 @@ from .folder.fingerprints import check_fingerprints, compute_fingerprints, may_m
 from .folder.initial_lora import keep_initial_lora
 from .folder.kept_samples import discard_old_samples
 from .folder.migration import is_recipe_setting
+from .folder.prompt_check import require_prompt_check
 from .folder.reward_check import check_rewards_unchanged
 from .reevaluation import MigrationChanges, accept_changes, find_migration_changes, reevaluate_if_due
 from .run import Run
@@ -173,6 +174,8 @@ def _check_inputs(
         _check_checkpoint_inputs(run, checkpoint)
     unchanged = {name: value for name, value in fingerprints.items() if name not in changes.inputs}
     check_fingerprints(run, context, unchanged, started=started)
+    if started:
+        require_prompt_check(run)
     # Even a new run of `compare` has the base model's samples and scores, from an earlier one.
     has_baseline = started or bool(open_baseline_store(context.folder).rounds())
     if broadcast(run.accelerator, has_baseline):
@@ -337,6 +340,8 @@ def _check_settings(run: Run, checkpoint: Checkpoint | None) -> None:
 
 def _list_causes(run: Run, forbidden: list[str], changed: Iterable[str]) -> list[str]:
     """Return the changed settings that an error names: those that the user gave, and not those that follow them."""
+    if "algorithm.name" in forbidden:  # each algorithm has its own options
+        forbidden = [key for key in forbidden if not key.startswith("algorithm.options")]
     try:
         first_given = load_given_config(run.config.paths)
     except ConfigError:  # `prepare_resume` has reported that

@@ -7,7 +7,7 @@ import pytest
 from raftdiff.assembly.prompt_check import load_prompt_check
 from raftdiff.assembly.rewards import build_reward
 from raftdiff.config.schema import PROMPT_CHECK, RewardConfig, RunConfig
-from raftdiff.core.errors import WeightsError
+from raftdiff.core.errors import ChangedRunError, WeightsError
 from raftdiff.core.registry import model_path
 from raftdiff.core.types import Prompt
 from raftdiff.loop.rounds import run_rounds
@@ -59,3 +59,19 @@ def test_run_with_the_model_reports_the_check_and_needs_it_to_resume(tmp_path, m
     monkeypatch.undo()
     with pytest.raises(WeightsError, match=PROMPT_CHECK):
         run_rounds(make_pipeline_run(config), resume=True)
+
+
+@pytest.mark.parametrize("is_file", [False, True])
+def test_changed_prompts_are_named_before_the_model_that_would_check_them(tmp_path, is_file):
+    def configure(first_prompt: str) -> RunConfig:
+        prompts = [first_prompt, "a blue square"]
+        file = tmp_path / "prompts.txt"
+        file.write_text("\n".join(prompts))
+        source = str(file) if is_file else prompts
+        return make_tiny_config(tmp_path, rounds=1, model={"path": "my-model"}, prompts={"source": source})
+
+    run_rounds(make_pipeline_run(configure("a red circle")))
+    edited = make_pipeline_run(configure("a photo of a cat"))  # beyond the toy grammar, so the check needs the Hub
+    assert edited.lacks_prompt_check
+    with pytest.raises(ChangedRunError, match="prompts"):
+        run_rounds(edited, resume=True)

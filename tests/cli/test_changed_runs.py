@@ -175,6 +175,7 @@ def test_refusal_gives_a_command_that_applies_the_change(finished_run, tmp_path,
         ({"adapter": {"rank": 4}}, "(adapter.rank: 2 -> 4)"),
         ({"adapter": {"rank": 4, "alpha": 1}}, "(adapter.alpha: 2.0 -> 1.0; adapter.rank: 2 -> 4)"),
         ({"adapter": {"method": "dora"}}, "(adapter.method: 'lora' -> 'dora')"),
+        ({"algorithm": {"name": "dpo", "options": {}}}, "(algorithm.name: 'raft' -> 'dpo')"),
     ],
 )
 def test_refusal_names_only_settings_that_the_user_gave(finished_run, tmp_path, changes, named):

@@ -155,19 +155,21 @@ class CompletionClient:
         responses = self._endpoint.post_batch(
             payloads, lambda _, choice: (*parse_completion(choice, chat=self._chat), choice)
         )
+        self._warn_of_thinking([response[:2] for response in responses if not isinstance(response, RequestError)])
         self._check_failures(responses)
-        self._warn_of_thinking([response[0] for response in responses if not isinstance(response, RequestError)])
         return [
             _build_sample(prompt, seed, response, build_completion)
             for prompt, seed, response in zip(prompts, seeds, responses, strict=True)
         ]
 
-    def _warn_of_thinking(self, replies: Sequence[Reply]) -> None:
-        if not self._has_warned_of_thinking and any(reply.thinking for reply in replies):
+    def _warn_of_thinking(self, replies: Sequence[tuple[Reply, str | None]]) -> None:
+        thinks = self._endpoint.is_reasoning_model or any(_has_thought(*reply) for reply in replies)
+        if thinks and not self._has_warned_of_thinking:
             self._has_warned_of_thinking = True
             logger.warning(
                 "the model at %s thinks before it answers: only the answers are used, but the thinking counts towards "
-                "sampling.max_new_tokens",
+                "sampling.max_new_tokens; if a teacher's answers are missing, give it more max_tokens in "
+                "algorithm.server.extra",
                 self._endpoint.base_url,
             )
 
@@ -183,6 +185,11 @@ class CompletionClient:
             )
 
 
+def _has_thought(reply: Reply, finish_reason: str | None) -> bool:
+    """Return whether a reply has thinking, or has reached its limit without text, because hosted models hide it."""
+    return bool(reply.thinking) or (not reply.text and finish_reason == "length")
+
+
 def _build_sample(
     prompt: Prompt,
     seed: int,
@@ -196,7 +203,7 @@ def _build_sample(
         return replace(sample, invalid_reason=f"no completion: {response}")
     reply, finish_reason, choice = response
     sample = replace(sample, text=reply.text)
-    if not reply.text and (reply.thinking or finish_reason == "length"):  # hosted models hide their thinking
+    if not reply.text and _has_thought(reply, finish_reason):
         return replace(sample, invalid_reason="no answer after the thinking; raise sampling.max_new_tokens")
     if not reply.text.strip():
         return replace(sample, invalid_reason="empty completion")

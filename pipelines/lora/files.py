@@ -124,10 +124,10 @@ def read_shapes(file: Path) -> dict[str, torch.Tensor]:
     Raises:
         WeightsError: the file cannot be read.
     """
+    if file.suffix.lower() == PICKLE_SUFFIX:
+        return {name: torch.empty(tensor.shape, device="meta") for name, tensor in read_tensors(file).items()}
     try:
-        if file.suffix.lower() == PICKLE_SUFFIX:
-            shapes = {name: list(tensor.shape) for name, tensor in read_tensors(file).items()}
-        elif file.suffix == ".gguf":
+        if file.suffix == ".gguf":
             from gguf import GGUFReader
 
             # GGUF lists the dimensions in reverse order.

@@ -199,6 +199,12 @@ def test_thinking_is_not_trained_on(tmp_path, message, caplog):
     assert "only the answers are used" in caplog.text
 
 
+def test_hidden_thinking_that_leaves_no_answer_is_reported(tmp_path, caplog):
+    with serve_replies(lambda request: make_reply(None, "length")) as (_, url):
+        make_teacher(make_served_config(tmp_path, url)).sample(PROMPTS[:2], [0, 1])
+    assert caplog.text.count("max_tokens in algorithm.server.extra") == 1
+
+
 @pytest.mark.integration
 @pytest.mark.parametrize(
     "fault",

@@ -21,7 +21,7 @@ from raftdiff.assembly.triggers import read_lora_triggers
 from raftdiff.config.schema import AdapterConfig
 from raftdiff.pipelines.language.model import LanguageModel
 from raftdiff.pipelines.language.policy import LanguagePolicy
-from raftdiff.pipelines.lora.files import find_lora_file, name_lora
+from raftdiff.pipelines.lora.files import find_lora_file, name_lora, read_shapes
 from raftdiff.pipelines.lora.names import LORA_A, LORA_B
 from raftdiff.pipelines.lora.read import read_lora, revive_zero_ranks
 from support.cli import run_cli, run_cli_failing
@@ -111,6 +111,8 @@ def test_pickle_with_code_is_not_run(tmp_path):
     torch.save({"unet.x": Touch()}, tmp_path / "pytorch_lora_weights.bin")
     with pytest.raises(raftdiff.WeightsError, match="pickle"):
         read_lora(tmp_path, make_tiny_pipeline())
+    with pytest.raises(raftdiff.WeightsError, match="export it as safetensors$"):  # downloading it again cannot help
+        read_shapes(tmp_path / "pytorch_lora_weights.bin")
     assert not (tmp_path / "touched").exists()
 
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path, PurePath
 
 from raftdiff.core.errors import DataError
 
 from .image_folders import iter_directories
+from .images import IMAGE_EXTENSIONS
+from .notices import log_once
 from .readers import READERS, iter_file_rows
-from .rows import CAPTION_COLUMNS, IMAGE_COLUMNS, normalize_filename
+from .rows import CAPTION_COLUMNS, IMAGE_COLUMNS, find_column, normalize_filename
 
 KOHYA_FILES = ("meta_cap.json", "meta_cap_dd.json", "meta_clean.json", "meta_lat.json")
 """Each of kohya's scripts for fine-tuning writes the next of these from the one before."""
@@ -23,8 +26,12 @@ def is_metadata_table(path: Path) -> bool:
     return normalize_filename(path.stem) == "metadata" and path.suffix.lower() in READERS
 
 
-def find_caption_tables(folder: Path) -> list[Path]:
+def find_caption_tables(folder: Path, named_columns: Collection[str] = ()) -> list[Path]:
     """List the tables of any name, in a folder and its subfolders, that have images and captions.
+
+    Args:
+        folder: the folder of the images.
+        named_columns: the columns that `data.columns` names. A table that has them all counts too.
 
     Returns:
         At most one table in each folder, and none if an image has a caption file.
@@ -39,7 +46,7 @@ def find_caption_tables(folder: Path) -> list[Path]:
     for directory in directories:
         image_names = {*directory.images, *(PurePath(name).stem for name in directory.images)}
         paths = [directory.path / name for name in (*directory.ignored, *directory.unknown)]
-        found = [path for path in paths if path.stem not in image_names and _is_caption_table(path)]
+        found = [path for path in paths if path.stem not in image_names and _is_caption_table(path, named_columns)]
         if found and all(path.name.lower() in KOHYA_FILES for path in found):
             found = [max(found, key=lambda path: KOHYA_FILES.index(path.name.lower()))]
         if len(found) > 1:
@@ -50,7 +57,7 @@ def find_caption_tables(folder: Path) -> list[Path]:
     return tables
 
 
-def _is_caption_table(path: Path) -> bool:
+def _is_caption_table(path: Path, named_columns: Collection[str]) -> bool:
     name = normalize_filename(path.name)
     if is_metadata_table(path):
         return True
@@ -59,6 +66,15 @@ def _is_caption_table(path: Path) -> bool:
     if name in KOHYA_FILES or normalize_filename(path.stem) in CAPTION_TABLE_NAMES:  # reading it reports its faults
         return True
     with suppress(DataError, StopIteration):
-        columns = next(iter_file_rows(path)).values.keys()
-        return bool(columns & IMAGE_COLUMNS and columns & set(CAPTION_COLUMNS))
+        row = next(iter_file_rows(path, named_columns))
+        columns = row.values.keys()
+        if named_columns and all(find_column(columns, name) for name in named_columns):
+            return True
+        if columns & IMAGE_COLUMNS and columns & set(CAPTION_COLUMNS):
+            return True
+        if any(isinstance(value, str) and value.lower().endswith(IMAGE_EXTENSIONS) for value in row.values.values()):
+            log_once(
+                f"{path} lists images, but is not read: if it has their captions, call its columns file_name and text "
+                f"({row.columns_hint})"
+            )
     return False

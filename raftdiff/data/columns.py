@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Collection, Iterable
 
 from raftdiff.core.errors import DataError, short_repr, truncate
@@ -22,9 +23,13 @@ STANDARD_COLUMNS = {
     *("conversations", "input", "output", "history", "completions", "labels", "label", "system", "tools"),
     *("target", "mask_image", "control_image", "ip_adapter_image", "negative_prompt", "seed"),
 }
-LABELS = {"true": True, "yes": True, "1": True, "1.0": True, "false": False, "no": False, "0": False, "0.0": False}
+LABELS = {
+    **dict.fromkeys(("true", "yes", "1", "1.0", "good", "chosen"), True),
+    **dict.fromkeys(("false", "no", "0", "0.0", "bad", "rejected"), False),
+}
 
 _STANDARD_NAMES = {name.replace("_", ""): name for name in STANDARD_COLUMNS}
+_ONE = re.compile(r"1([.,]0{1,2})?")  # spreadsheets add decimals. 1,000 may be a thousand
 
 
 def standardize_name(name: str) -> str:
@@ -62,7 +67,7 @@ def check_unweighted(row: DataRow) -> None:
     """Raise DataError if a row asks for a weight, which it would not get."""
     for name in WEIGHT_COLUMNS:
         value = row.values.get(name)
-        if value not in (None, "", 1, "1", "1.0"):
+        if value not in (None, "", 1) and not _ONE.fullmatch(str(value)):
             raise DataError(
                 f"{row.where}: `{name}` is {short_repr(value)}, but all rows count alike; repeat or remove rows "
                 "instead, or if the column means something else, rename it"

@@ -19,7 +19,11 @@ from .text_files import CODE_FENCE, iter_lines
 DELIMITERS = "\t,;|"
 MAX_TITLE_LINES = 20  # above the header, with the empty ones
 
+HEADER_WORDS = {"prompt", "completion", "chosen", "instruction", "file_name"}
+"""The names of columns that are hardly ever a whole cell of a row, unlike `text` or `image`."""
+
 _DELIMITER = re.compile(f"[{DELIMITERS}]")
+_MARKDOWN_RULE = re.compile(r"\s*:?-{3,}:?\s*")
 
 
 @dataclass(frozen=True)
@@ -50,8 +54,11 @@ def iter_csv_rows(path: Path, named_columns: Collection[str] = ()) -> Iterator[D
     names = [name if name.strip() else f"column {number}" for number, name in enumerate(header, start=1)]
     columns = list(standardize_columns(zip(names, header, strict=True), where))
     keep_spaces = {*TEXT_COLUMNS, *map(standardize_name, named_columns)}
+    plain_header = list(map(normalize_column, header))
     for where, cells in records:
-        if cells == header:  # of another file that was appended
+        if list(map(normalize_column, cells)) == plain_header:  # of another file that was appended
+            continue
+        if layout.delimiter == "|" and all(_MARKDOWN_RULE.fullmatch(cell) for cell in cells if cell.strip()):
             continue
         if any(cell.strip() for cell in cells[len(header) :]):
             raise DataError(
@@ -99,14 +106,18 @@ def _list_words(line: str) -> list[str]:
 def _find_header(lines: Sequence[Sequence[str]], named_columns: Collection[str]) -> int:
     """Return the index of the first line that names a known column, or else of the first that is not empty."""
     known = {*TEXT_COLUMNS, *IMAGE_COLUMNS, *map(normalize_column, named_columns)}
+    names = [{normalize_column(standardize_name(word)) for word in words} for words in lines]
     candidates = []
     for index, words in enumerate(lines):
-        # Below a line that is as wide, a known word is more likely a value.
+        # Below a line that is as wide, a single word such as `text` is more likely a value.
         is_below_title = index == 0 or len(lines[index - 1]) < max(2, len(words)) or lines[index - 1][0][0] == "#"
-        if is_below_title and any(normalize_column(standardize_name(word)) in known for word in words):
+        if names[index] & HEADER_WORDS or len(names[index] & known) >= (1 if is_below_title else 2):
             candidates.append(index)
-    if len(candidates) > 1 and [word.lower() for word in lines[candidates[0]]] == ["prompts"]:  # a title
-        return candidates[1]
+    if len(candidates) > 1 and len(lines[candidates[0]]) == 1:  # a title may be a known word too
+        first, second = candidates[:2]
+        is_next_line = not any(lines[first + 1 : second])
+        if names[first] == {"prompts"} or (is_next_line and names[second] & HEADER_WORDS):
+            return second
     return next(iter(candidates or [index for index, words in enumerate(lines) if words]), 0)
 
 

@@ -270,6 +270,8 @@ def _to_prompts(
     row: DataRow, image_arguments: Collection[str], *, verbatim: bool, system_messages: bool
 ) -> list[Prompt]:
     """Convert a row to a prompt, or to one for each of its choices, or to none if its text is empty."""
+    if row.values.get("messages") == [] and not row.values.keys() & set(PROMPT_COLUMNS):
+        return []
     column = _find_prompt_column(row)
     if has_messages(row, column):
         return [read_conversation_prompt(row, column)]

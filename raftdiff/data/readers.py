@@ -20,7 +20,7 @@ from raftdiff.core.errors import DataError, short_repr, truncate
 from raftdiff.storage.file_errors import wrap_read_errors
 
 from .columns import standardize_columns
-from .csv_tables import iter_csv_rows
+from .csv_tables import MAX_TITLE_LINES, iter_csv_rows
 from .image_folders import iter_directories
 from .images import IMAGE_EXTENSIONS
 from .rows import IMAGE_COLUMNS, MAX_DEPTH, ROW_BUFFER_SIZE, DataRow, LazyValue, normalize_filename
@@ -90,8 +90,10 @@ def _normalize_texts(value: object, depth: int = 0) -> object:
 
 
 def _has_tab_separated_header(path: Path) -> bool:
-    line = next(iter_lines(path), "")
-    return "\t" in line and _TABLE_HEADER.search(line) is not None
+    lines = list(islice(iter_lines(path), MAX_TITLE_LINES + 1))
+    if lines[:1] == ["\n"]:  # which marks a list of prompts
+        return False
+    return any("\t" in line and _TABLE_HEADER.search(line) for line in lines)
 
 
 def _iter_text_rows(path: Path) -> Iterator[DataRow]:

@@ -34,6 +34,7 @@ ROW_BUFFER_SIZE = 32
 """The number of rows before the current one whose bytes can still be read."""
 
 _INVALID_CHARACTER = re.compile("[\0\ud800-\udfff]")
+_LONG_RUN_OF_MARKS = re.compile(r"([^\w\s]{64,})")
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,6 +257,13 @@ def is_valid_text(text: str) -> bool:
     return _INVALID_CHARACTER.search(text) is None
 
 
+def compose_accents(text: str) -> str:
+    """Convert a text to Unicode form NFC, except for long runs of marks, which it would sort in quadratic time."""
+    parts = _LONG_RUN_OF_MARKS.split(text)
+    parts[::2] = [unicodedata.normalize("NFC", part) for part in parts[::2]]
+    return "".join(parts)
+
+
 def validate_text(text: str, where: str) -> str:
     """Check a text as `is_valid_text` does.
 
@@ -288,7 +296,7 @@ def normalize_filename(name: str) -> str:
     Returns:
         The name in Unicode form NFC, case-folded, without surrounding spaces, and with plain spaces for no-break ones.
     """
-    return unicodedata.normalize("NFC", name).casefold().replace("\xa0", " ").strip()
+    return compose_accents(name).casefold().replace("\xa0", " ").strip()
 
 
 def find_file(folder: Path, name: str) -> Path:

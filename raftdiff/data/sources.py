@@ -211,7 +211,7 @@ def _find_images(folder: Path, pairs: bool, columns: Collection[str]) -> DataSou
         rows = partial(image_folders.iter_rated_rows, rating_folders, only_good=not pairs)
         return DataSource(description, rows, folder)
 
-    if tables := find_caption_tables(folder):
+    if tables := find_caption_tables(folder, columns):
         names = truncate(", ".join(table.relative_to(folder).as_posix() for table in tables))
         return _from_files(f"images with captions in {names}", tables, columns, table_folder=folder)
     class_folders = image_folders.has_class_folders(folder)

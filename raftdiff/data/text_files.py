@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import codecs
 import re
-import unicodedata
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -15,7 +14,7 @@ import charset_normalizer
 from raftdiff.core.errors import DataError
 
 from .notices import log_once
-from .rows import validate_text
+from .rows import compose_accents, validate_text
 
 MAX_RECORD_LENGTH = 1 << 24  # characters of a line or an object; longer ones could fill the memory
 SAMPLE_SIZE = 1 << 20  # bytes that decide the encoding
@@ -34,7 +33,7 @@ def normalize_text(text: str) -> str:
     >>> normalize_text("a\xa0cafe\u0301")
     'a café'
     """
-    return _NO_BREAK_SPACE_BEFORE_WORD.sub(" ", unicodedata.normalize("NFC", text))
+    return _NO_BREAK_SPACE_BEFORE_WORD.sub(" ", compose_accents(text))
 
 
 def open_text(path: Path) -> TextIO:

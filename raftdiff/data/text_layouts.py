@@ -9,6 +9,7 @@ import json
 import re
 from contextlib import suppress
 from dataclasses import replace
+from itertools import pairwise
 from os.path import commonprefix
 
 from raftdiff.core.errors import DataError, short_repr
@@ -46,6 +47,25 @@ def convert_example(row: DataRow) -> DataRow:
     return _convert_steps(row)
 
 
+def lacks_answer(row: DataRow) -> bool:
+    """Return whether a row of Alpaca or ShareGPT has no answer, an empty one, or one that follows another.
+
+    Data sets in these layouts were generated or scraped, and are published with such rows.
+    """
+    converted = convert_example(row).values
+    if "output" in row.values and "output" not in converted:
+        return _is_blank(row.values["output"])
+    messages = converted.get("messages")
+    if "conversations" not in row.values or not isinstance(messages, list):
+        return False
+    if not all(isinstance(message, dict) and "role" in message for message in messages):  # reading it names the fault
+        return False
+    answers = [(before, message) for before, message in pairwise(messages) if message["role"] == "assistant"]
+    return not answers or any(
+        before["role"] == "assistant" or _is_blank(answer.get("content")) for before, answer in answers
+    )
+
+
 def is_plain_text(row: DataRow) -> bool:
     """Return whether a row has a `text` without a prompt or an answer, as for trl's language modeling."""
     has_parts = row.values.keys() & {"prompt", "completion", "messages", "chosen"}
@@ -58,6 +78,10 @@ def split_plain_text(row: DataRow) -> DataRow:
     first_word = _FIRST_WORD.match(text)
     end = first_word.end() if first_word else 0
     return _replace_columns(row, ("text",), prompt=text[:end], completion=text[end:])
+
+
+def _is_blank(text: object) -> bool:
+    return text is None or (isinstance(text, str) and not text.strip())
 
 
 def _replace_columns(row: DataRow, removed: tuple[str, ...], **added: object) -> DataRow:

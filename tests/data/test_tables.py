@@ -76,10 +76,13 @@ FORMS: dict[str, Callable[[Table], str | bytes]] = {
     "spaces": lambda table: to_csv(table, quoting=csv.QUOTE_ALL).replace('","', '", "'),
     "capitals": lambda table: to_csv([[f"{name.replace('_', ' ').title()} " for name in table[0]], *table[1:]]),
     "title": lambda table: to_csv([["Prompts", ""], ["", ""], *table], delimiter=";"),
+    "title in two cells": lambda table: to_csv([["Exported by the shop", "2026-01-01", "v2"], *table]),
+    "title that names a column": lambda table: to_csv([["Text"], *table]),
     "sep line": lambda table: "sep=;\n" + to_csv(table, delimiter=";"),
     "empty rows": lambda table: to_csv([[], table[0], ["", ""], table[1], [" "], table[2], ["", "", "", ""]]),
     "empty column": lambda table: to_csv([[*row, ""] for row in table]),
     "appended file": lambda table: to_csv([table[0], table[1], table[0], table[2]]),
+    "appended file in capitals": lambda table: to_csv([*table[:2], [name.upper() for name in table[0]], table[2]]),
     "code fence": lambda table: f"```csv\n{to_csv(table)}```\n",
     "PowerShell": lambda table: ("#TYPE System.Object\r\n" + to_csv(table, quoting=csv.QUOTE_ALL)).encode("utf-16"),
     "separate accents": lambda table: unicodedata.normalize("NFD", to_csv(table)),
@@ -107,6 +110,10 @@ def test_saved_forms_give_the_rows_of_a_clean_table(tmp_path, purpose, form):
         ("p.tsv", 'prompt\tx\n"Starry night\tart\na cat\tpets\n12"\tmusic\n', ['"Starry night', "a cat", '12"']),
         ("p.txt", "a red circle\r\na café at night\r\n".encode("utf-16"), ["a red circle", "a café at night"]),
         ("p.txt", "Prompt\tTopic\r\na café\tplaces\r\n".encode("utf-16"), ["a café"]),
+        ("p.txt", "My list\t\r\nPrompt\tTopic\r\na café\tplaces\r\n".encode("utf-16"), ["a café"]),
+        ("p.csv", "For the shop, version 2\nprompt\na cat\n", ["a cat"]),
+        ("p.csv", "| prompt | topic |\n|:---|---|\n| a cat | pets |\n", ["a cat"]),
+        ("p.csv", "prompt;weight\na cat;1,00\n", ["a cat"]),
         ("p.jsonl", '{"Prompt": "a café"}\n{}\n'.encode("utf-16"), ["a café"]),
         ("p.txt", "a\xa0cafe\u0301 with 3\xa0cats\n", ["a café with 3 cats"]),
         ("p.json", '```json\n["a cafe\\u0301", "```"]\n```\n', ["a café", "```"]),
@@ -191,7 +198,7 @@ def test_score_reads_any_table_of_texts_whatever_their_labels(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "unit", [" ", "\t ", "(", "{a", "{", "[", ":1", "\\(", "_", "__a", " -", '"', "<lora:", ",", "|"]
+    "unit", [" ", "\t ", "(", "{a", "{", "[", ":1", "\\(", "_", "__a", " -", '"', "<lora:", ",", "|", "\u0301\u0316"]
 )
 def test_time_is_linear_in_the_length_of_a_line(tmp_path, unit):
     path = write(tmp_path / "p.txt", f"a ((cat)) {unit * 100_000} dog\n")
@@ -240,6 +247,17 @@ def test_caption_files_may_have_a_folder_of_their_own(tmp_path, caplog, image):
     assert "not read" not in caplog.text
 
 
+def test_table_with_other_columns_is_named_and_read_once_they_are_mapped(tmp_path, caplog):
+    write_images(tmp_path, "a.png")
+    write(tmp_path / "list.xlsx", b"PK")
+    write(tmp_path / "list.csv", "Photo,Description\na.png,a tabby\n")
+    with pytest.raises(DataError, match=r"not read: .*list\.xlsx.*data\.columns"):
+        count_images(DataConfig(path=str(tmp_path)))
+    assert "list.csv lists images, but is not read" in caplog.text
+    data = DataConfig(path=str(tmp_path), columns={"image": "photo", "caption": "description"})
+    assert [prompt.text for prompt, _ in load_images(data, sizes=[(4, 4)])] == ["a tabby"]
+
+
 def test_caption_of_a_missing_example_image_is_reported(tmp_path, caplog):
     write_images(tmp_path, "my cat.png")
     write(tmp_path / "metadata.csv", "file_name,text\nmy\xa0cat.png,a tabby\ndog.png,a pug\n")
@@ -253,7 +271,7 @@ def test_choices_in_a_caption_are_its_alternatives(tmp_path):
     assert read_captions(tmp_path) == ["a tabby", "a kitten"]
 
 
-@pytest.mark.parametrize(("column", "value"), [("label", "FALSE"), ("Weight", "0.5")])
+@pytest.mark.parametrize(("column", "value"), [("label", "FALSE"), ("label", "bad"), ("Weight", "0.5")])
 def test_images_with_labels_or_weights_are_scored_but_not_trained_on(tmp_path, column, value):
     write_images(tmp_path, "a.png")
     write(tmp_path / "metadata.csv", f"file_name,text,{column}\na.png,a cat,{value}\n")

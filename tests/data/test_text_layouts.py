@@ -61,6 +61,28 @@ def test_published_layouts_give_examples_and_prompts(tmp_path, layout):
     assert isinstance(inspect_data(data, []), TextSummary)
 
 
+@pytest.mark.parametrize(
+    "gap",
+    [
+        {"instruction": "Draw a cat.", "input": "", "output": ""},
+        {"conversations": []},
+        {"conversations": [HUMAN]},
+        {"conversations": [HUMAN, GPT | {"value": ""}]},
+        {"conversations": [HUMAN, GPT, GPT]},
+    ],
+)
+def test_published_row_without_an_answer_is_skipped_and_named(tmp_path, caplog, gap):
+    assert read_examples(write_rows(tmp_path, UNPAIRED, gap)) == [(QUESTION, "Blue.")]
+    assert "data.jsonl, line 2" in caplog.text
+    with pytest.raises(DataError, match="line 1.*nothing to learn"):
+        read_examples(write_rows(tmp_path, gap))
+
+
+def test_empty_conversation_gives_no_prompt(tmp_path):
+    data = write_rows(tmp_path, {"conversations": []}, {"conversations": [HUMAN, GPT]})
+    assert [prompt.content for prompt in load_prompts(data.path, verbatim=True)] == [[USER]]
+
+
 def test_plain_text_is_learned_after_its_first_word_and_scored_whole(tmp_path):
     data = write_rows(tmp_path, {"text": "The sky is blue."})
     assert read_examples(data) == [("The", " sky is blue.")]
@@ -86,6 +108,8 @@ def test_answers_that_are_marked_as_wrong_are_not_learned(tmp_path, unwanted):
     ("row", "words"),
     [
         (UNPAIRED | {"label": "positive"}, "label is 'positive'"),
+        (UNPAIRED | {"label": None}, "label is None"),
+        ({"prompt": QUESTION, "chosen": "Blue.", "rejected": "No.", "label": "tie"}, "`label`"),
         (UNPAIRED | {"weight": 0.2}, "`weight`"),
         ({"prompt": QUESTION, "chosen": "Blue.", "rejected": "No.", "label": 0}, "`label`"),
         ({"chosen": "Blue.", "rejected": "Black."}, "no text in `prompt`"),

@@ -22,7 +22,7 @@ from raftdiff.data.preference_pairs import find_schema
 from raftdiff.data.prompts import load_prompts
 from raftdiff.data.rows import InvalidReason, LazyValue
 from raftdiff.data.sources import DataSource, find_source
-from raftdiff.data.text_layouts import convert_example
+from raftdiff.data.text_layouts import convert_example, lacks_answer
 from raftdiff.data.user_data import count_images, list_unused_image_columns, load_texts
 from raftdiff.reporting.images import SampleView, embed_image
 
@@ -100,7 +100,7 @@ class PromptSummary:
 
 
 def inspect_data(data: DataConfig, buckets: Sequence[Size]) -> ImageSummary | TextSummary | PromptSummary:
-    """Summarize a dataset of images, texts, preference pairs or prompts. Its first row decides which it is.
+    """Summarize a dataset of images, texts, preference pairs or prompts. Its first usable row decides which it is.
 
     Args:
         data: the dataset. Only the first `data.limit` examples are read.
@@ -110,7 +110,8 @@ def inspect_data(data: DataConfig, buckets: Sequence[Size]) -> ImageSummary | Te
         DataError: there are no data, or a row is invalid.
     """
     source = find_source(data, pairs=True)
-    first_row = next(source.rows())
+    answered_rows = (row for row in source.rows() if not lacks_answer(row))
+    first_row = next(answered_rows, None) or next(source.rows())
     values = first_row.values
     text_row = convert_example(first_row)
     has_completions = "chosen" in values or "completion" in values or text_row.values.keys() >= {"prompt", "completion"}

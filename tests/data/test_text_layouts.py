@@ -74,6 +74,7 @@ def test_published_layouts_give_examples_and_prompts(tmp_path, layout):
 def test_published_row_without_an_answer_is_skipped_and_named(tmp_path, caplog, gap):
     assert read_examples(write_rows(tmp_path, UNPAIRED, gap)) == [(QUESTION, "Blue.")]
     assert "data.jsonl, line 2" in caplog.text
+    assert isinstance(inspect_data(write_rows(tmp_path, gap, UNPAIRED), []), TextSummary)
     with pytest.raises(DataError, match="line 1.*nothing to learn"):
         read_examples(write_rows(tmp_path, gap))
 

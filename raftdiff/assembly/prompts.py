@@ -17,32 +17,17 @@ from raftdiff.core.types import Prompt
 from raftdiff.data.columns import report_unused_columns
 from raftdiff.data.input_images import check_input_images
 from raftdiff.data.prompts import PromptSource, is_registered_source, load_prompts
-from raftdiff.data.rows import normalize_column
 from raftdiff.data.triggers import add_trigger
 from raftdiff.functional.seeds import take_evenly
 from raftdiff.loop.folder.fingerprints import is_evaluated_on
 from raftdiff.reward_models.requirements import list_columns
 
+from .prompt_columns import describe_unused_settings, list_other_columns
 from .resolve import create_algorithm, resolve
 from .triggers import resolve_triggers
 
 logger = logging.getLogger(__name__)
 
-# Columns with which other programs configure a single image. Their inline options begin with `--`.
-PER_PROMPT_SETTINGS = (
-    "negative_prompt",
-    "negative_prompt_2",
-    "prompt_2",
-    "clip_skip",
-    "width",
-    "height",
-    "seed",
-    "steps",
-    "num_inference_steps",
-    "guidance_scale",
-    "cfg_scale",
-    "weights",
-)
 EMPTY_SOURCES: tuple[list[str], ...] = ([], [""])  # for unconditional models
 
 HELD_OUT_FRACTION = 0.2
@@ -298,30 +283,3 @@ def _load_unconditional_prompt(source: PromptSource, pipeline_name: str) -> list
             "(prompts: [a photo of a car]), or none (prompts: [])"
         )
     return prompts
-
-
-def list_other_columns(prompts: Sequence[Prompt]) -> list[str]:
-    """List the columns that only rewards can read, apart from those of `describe_unused_settings`."""
-    return [name for name in list_columns(prompts) if not _is_setting(name)]
-
-
-def _is_setting(column: str) -> bool:
-    return normalize_column(column) in PER_PROMPT_SETTINGS or column.startswith("--")
-
-
-def describe_unused_settings(prompts: Sequence[Prompt]) -> str | None:
-    """Describe the per-prompt generation settings in the metadata, which raftdiff ignores.
-
-    Returns:
-        A text such as `seed, width (in 3 of 4 prompts)`, or None if no prompt has such settings.
-    """
-    all_names: set[str] = set()
-    num_prompts = 0
-    for prompt in prompts:
-        names = [name for name in prompt.metadata if _is_setting(name)]
-        if names:
-            all_names.update(names)
-            num_prompts += 1
-    if not all_names:
-        return None
-    return f"{', '.join(sorted(all_names))} (in {num_prompts:,} of {len(prompts):,} prompts)"

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from raftdiff.assembly.prompts import describe_unused_settings, list_other_columns
+from raftdiff.assembly.prompt_columns import describe_unused_settings, list_other_columns
 from raftdiff.config.loading import validate_settings
 from raftdiff.config.schema import DataConfig
 from raftdiff.config.yaml_io import parse_yaml

@@ -1,4 +1,4 @@
-"""`raftdiff feedback` and `raftdiff preference`: label samples with a judge, and train preference models on them."""
+"""`raftdiff feedback`: label pairs of a run's samples with a judge."""
 
 from __future__ import annotations
 
@@ -9,20 +9,21 @@ from dataclasses import asdict
 from raftdiff.config.overrides import read_run_config
 from raftdiff.config.yaml_io import parse_yaml
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.layout import RunPaths
-from raftdiff.core.types import Interval, Json
-from raftdiff.reward_models.preferences.config import PreferenceTrainingConfig
+from raftdiff.core.types import Json
+from raftdiff.runtime.processes.programs import configure_log_messages
 from raftdiff.runtime.processes.terminal import Console, Table
 from raftdiff.workflows.feedback import LabelCounts, label_run
-from raftdiff.workflows.preference_models import (
-    WEIGHTS_FILE,
-    fit_principle_weights,
-    train_preference_models,
-)
+
+from .libraries import prepare_model_libraries
+
+JUDGES_WITHOUT_MODELS = ("endpoint", "oracle")
 
 
 def feedback(args: Namespace, console: Console) -> None:
     """Label pairs of a run's samples, and print the counts for each principle."""
+    configure_log_messages()
+    if args.judge not in JUDGES_WITHOUT_MODELS:
+        prepare_model_libraries()
     config = read_run_config(args.folder)
     status = console.status("")
 
@@ -68,42 +69,3 @@ def build_label_counts_table(label_counts: Sequence[LabelCounts]) -> Table:
         consistency = "" if counts.consistency is None else f"{counts.consistency:.0%}"
         table.add_row(counts.principle, *numbers, consistency)
     return table
-
-
-def preference(args: Namespace, console: Console) -> None:
-    """Run `raftdiff preference train` or `raftdiff preference weights`."""
-    if args.action == "train":
-        _train_models(args, console)
-    else:
-        _fit_weights(args, console)
-
-
-def _train_models(args: Namespace, console: Console) -> None:
-    config = read_run_config(args.folder)
-    settings = {name: getattr(args, name) for name in PreferenceTrainingConfig.model_fields}
-    with console.status("training the preference models"):
-        reports = train_preference_models(config, name=args.name, principles=args.principles, **settings)
-    table = Table("principle", "trained on", "held-out accuracy", "measured on")
-    for report in reports:
-        table.add_row(report.principle.name, f"{report.pairs} pairs", *_format_accuracy(report.accuracy))
-    console.print(table)
-    console.print(f"models  {RunPaths(args.folder).preference_models}")
-
-
-def _fit_weights(args: Namespace, console: Console) -> None:
-    result = fit_principle_weights(args.folder, name=args.name, overall=args.overall)
-    table = Table("model", "weight", "accuracy", "measured on")
-    for weight in result.weights:
-        interval = f"{weight.weight:+.2f} ({weight.low:+.2f} to {weight.high:+.2f})"
-        table.add_row(weight.name, interval, *_format_accuracy(result.alone[weight.name]))
-    table.add_row("all, by weight", "", *_format_accuracy(result.combined))
-    if result.overall in result.alone:
-        table.add_row(f"{result.overall}, alone", "", *_format_accuracy(result.alone[result.overall]))
-    console.print(table)
-    console.print(f"weights {RunPaths(args.folder).preference_models / WEIGHTS_FILE}")
-
-
-def _format_accuracy(accuracy: Interval) -> tuple[str, str]:
-    """Format two cells: the accuracy in percent with its interval, and the number of pairs."""
-    percentages = f"{accuracy.mean:.1%} ({100 * accuracy.low:.1f} to {100 * accuracy.high:.1f})"
-    return percentages, f"{accuracy.count} pairs"

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
-import scipy  # loads `scipy.stats` on first use, which takes a second
+import scipy  # loads `scipy.special` on first use
 
 from raftdiff.core.types import Interval
 
@@ -210,7 +210,7 @@ def proportion_interval(outcome_N: np.ndarray, clusters: Sequence[str]) -> Inter
 
 def _compute_wilson_bounds(p: float, n: int) -> tuple[float, float]:
     """Return the 95% Wilson score interval of a proportion p of n independent trials."""
-    z = scipy.stats.norm.ppf(0.5 + CONFIDENCE_LEVEL / 2)
+    z = scipy.special.ndtri(0.5 + CONFIDENCE_LEVEL / 2)
     center = (p + z**2 / (2 * n)) / (1 + z**2 / n)
     half_width = z / (1 + z**2 / n) * math.sqrt(p * (1 - p) / n + z**2 / (4 * n**2))
     return center - half_width, center + half_width

@@ -4,6 +4,9 @@ The results are stored in the run folder:
 
     preference/<principle>/    a preference model, for the reward `preference`
     preference/weights.yaml    the weights, with the `rewards` section of a run that trains on the models
+
+Training also stores the scores of the held-out samples, so that fitting the weights loads no model. That is why the
+modules that import transformers and accelerate are imported inside the functions.
 """
 
 from __future__ import annotations
@@ -13,12 +16,12 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import torch
 import yaml
 
-from raftdiff.assembly.devices import get_default_device
 from raftdiff.config.loading import validate_settings
 from raftdiff.core.commands import format_command
 from raftdiff.core.errors import ConfigError, DataError
@@ -27,6 +30,7 @@ from raftdiff.core.suggestions import suggest_name
 from raftdiff.core.types import Interval
 from raftdiff.functional.preferences import (
     ObjectiveWeight,
+    Preference,
     cross_validate,
     estimate_pair_factor,
     fit_objective_weights,
@@ -34,23 +38,22 @@ from raftdiff.functional.preferences import (
     split_by_prompt,
 )
 from raftdiff.reward_models.preferences.config import PreferenceTrainingConfig
-from raftdiff.reward_models.preferences.reward import PreferenceReward
-from raftdiff.reward_models.preferences.training import (
-    PreferenceModelReport,
-    compute_score_differences,
-    train_preference_model,
-)
+from raftdiff.reward_models.preferences.manifest import read_preference_meta
 from raftdiff.runtime.devices.torch_state import default_torch_state
 from raftdiff.runtime.network.hub_kernels import block_hub_kernels
 from raftdiff.storage.file_errors import check_writable
 from raftdiff.storage.files import write_file
 
-from .feedback import FeedbackStore
+from .feedback_store import FeedbackStore
 from .runs import RunLike, resolve_run_config, resolve_run_folder
+
+if TYPE_CHECKING:
+    from raftdiff.reward_models.preferences.training import PreferenceModelReport
 
 logger = logging.getLogger(__name__)
 
 WEIGHTS_FILE = "weights.yaml"  # in the folder of the models
+OVERALL = "overall"  # the principle that has the overall labels, by default
 
 
 @block_hub_kernels()
@@ -77,7 +80,7 @@ def train_preference_models(
         ConfigError: a setting is invalid, a principle has no labels, or `model` is missing for texts.
         DataError: there are no labels, or they are all ties or all on a single prompt.
         WeightsError: the pretrained model cannot be loaded.
-        StorageError: the folder of the models is a link, or cannot be written.
+        StorageError: the folder of the models or of the labels is a link, or cannot be written.
 
     Examples:
         >>> summary = raftdiff.label_run("runs/demo", "oracle", "shapes/aesthetic")
@@ -85,13 +88,16 @@ def train_preference_models(
         >>> report.accuracy.mean > 0.5
         True
     """
+    from raftdiff.assembly.devices import get_default_device
+    from raftdiff.reward_models.preferences.training import train_preference_model
+
     config = validate_settings(PreferenceTrainingConfig, settings, where="preference models")
     if config.model is None and resolve_run_config(run).model.path == "shapes":
         config = config.model_copy(update={"model": "shapes"})
     device = device or get_default_device()
     run_folder = resolve_run_folder(run)
-    check_writable(folders=[RunPaths(run_folder).preference_models])
     store = FeedbackStore(run_folder, name)
+    check_writable(folders=[RunPaths(run_folder).preference_models, RunPaths(run_folder).feedback])
     metadata = store.read_metadata()
     labeled = {principle.name: principle for principle in metadata.principles}
     for principle in principles:
@@ -99,18 +105,45 @@ def train_preference_models(
             raise ConfigError(f"{store.folder} has no labels for {principle!r}{suggest_name(principle, labeled)}")
 
     origin = {"feedback": name, "judge": metadata.judge, "options": metadata.options}
+    overall_pairs = store.read_preferences(OVERALL) if OVERALL in labeled else []
     reports = []
     for principle in principles or labeled:
         preferences = store.read_preferences(principle)
-        if len({preference.winner.prompt.id for preference in preferences}) < 2:  # one is held out
+        if not _can_split(preferences):
             logger.warning("%s gets no preference model, because fewer than two prompts have a decided pair", principle)
             continue
         folder = RunPaths(run_folder).preference_models / principle
         report = train_preference_model(preferences, labeled[principle], folder, config, device=device, origin=origin)
         reports.append(report)
+        if _can_split(overall_pairs):
+            _, held_out = split_by_prompt(overall_pairs, config.held_out, config.seed)
+            _compute_differences(store, folder, held_out, device)
     if not reports:
         raise DataError(f"{store.folder}: fewer than two prompts have a pair that is not a tie; label more pairs")
     return reports
+
+
+def _can_split(preferences: Sequence[Preference]) -> bool:
+    """Return whether there is one prompt to train on and one to hold out."""
+    return len({preference.winner.prompt.id for preference in preferences}) >= 2
+
+
+def _compute_differences(
+    store: FeedbackStore, model: Path, preferences: Sequence[Preference], device: str | None
+) -> np.ndarray:
+    """Return the score of each winner minus that of its loser, [N]. The model is loaded only if a score is missing."""
+    scores = store.read_scores(model)
+    samples = [sample for pair in preferences for sample in (pair.winner, pair.loser)]
+    missing = {sample.id: sample for sample in samples if sample.id not in scores}
+    if missing:
+        from raftdiff.assembly.devices import get_default_device
+        from raftdiff.reward_models.preferences.reward import PreferenceReward
+
+        reward = PreferenceReward(model, device=device or get_default_device())
+        with torch.no_grad():
+            scores.update(zip(missing, reward.score(list(missing.values())).tolist(), strict=True))
+        store.write_scores(model, scores)
+    return np.array([scores[pair.winner.id] - scores[pair.loser.id] for pair in preferences])
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -132,7 +165,7 @@ class PrincipleWeights:
 @block_hub_kernels()
 @default_torch_state()
 def fit_principle_weights(
-    run: RunLike, *, name: str = "labels", overall: str = "overall", device: str | None = None
+    run: RunLike, *, name: str = "labels", overall: str = OVERALL, device: str | None = None
 ) -> PrincipleWeights:
     """Fit the weight of each preference model to the overall labels, like `raftdiff preference weights`.
 
@@ -143,7 +176,8 @@ def fit_principle_weights(
         run: the run folder, or its configuration.
         name: the name of the set of labels, as in `label_run`.
         overall: the name of the principle that has the overall labels.
-        device: the device to score on. Defaults to a GPU if there is one.
+        device: the device for samples that were labeled after the models were trained.
+            Defaults to a GPU if there is one.
 
     Returns:
         The weights, and the accuracy of the weighted sum and of each model.
@@ -151,7 +185,7 @@ def fit_principle_weights(
     Raises:
         DataError: there are no overall labels, no preference models, or too few pairs to tell any weight from 0.
         WeightsError: a preference model is corrupt.
-        StorageError: the folder of the models is a link, or cannot be written.
+        StorageError: the folder of the models or of the labels is a link, or cannot be written.
 
     Examples:
         >>> principles = ["shapes/aesthetic", "shapes/color", "shapes/overall"]
@@ -161,21 +195,21 @@ def fit_principle_weights(
         >>> [weight.name for weight in result.weights]
         ['aesthetic', 'color']
     """
-    device = device or get_default_device()
     run_folder = resolve_run_folder(run)
     models_folder = RunPaths(run_folder).preference_models
-    check_writable(folders=[RunPaths(run_folder).preference_models])
-    preferences = FeedbackStore(run_folder, name).read_preferences(overall)
+    store = FeedbackStore(run_folder, name)
+    check_writable(folders=[models_folder, RunPaths(run_folder).feedback])
+    preferences = store.read_preferences(overall)
     if not preferences:
         raise DataError(f"no pair of {run_folder} has an overall preference: label the principle {overall!r} too")
     folders = sorted(path.parent for path in models_folder.glob("*/manifest.json"))
-    models = {folder.name: PreferenceReward(folder, device=device) for folder in folders}
-    principles = [principle for principle in models if principle != overall]
+    manifests = {folder.name: read_preference_meta(folder) for folder in folders}
+    principles = [principle for principle in manifests if principle != overall]
     if not principles:
         command = format_command("raftdiff", "preference", "train", run_folder)
         raise DataError(f"{run_folder} has no preference models; `{command}` trains them")
 
-    splits = {(model.meta["fit"]["held_out"], model.meta["fit"]["seed"]) for model in models.values()}
+    splits = {(meta["fit"]["held_out"], meta["fit"]["seed"]) for meta in manifests.values()}
     if len(splits) > 1:
         raise DataError(f"the preference models of {run_folder} held out different prompts; train them again together")
     held_out_fraction, seed = splits.pop()
@@ -184,8 +218,8 @@ def fit_principle_weights(
 
     differences = {}
     accuracies = {}
-    for principle, model in models.items():
-        differences[principle] = compute_score_differences(model.score, held_out)
+    for principle in manifests:
+        differences[principle] = _compute_differences(store, models_folder / principle, held_out, device)
         accuracies[principle] = pairwise_accuracy(differences[principle], prompt_ids)
     difference_NR = np.stack([differences[principle] for principle in principles], axis=1)
     weights = fit_objective_weights(principles, difference_NR, prompt_ids)

@@ -17,17 +17,17 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 
 from raftdiff.config.schema import Dtype, PositiveInt
-from raftdiff.core.errors import ConfigError, WeightsError, short_repr
+from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.reward import DifferentiableReward, ModelSize
-from raftdiff.core.types import Json, Modality, Sample
+from raftdiff.core.types import Modality, Sample
 from raftdiff.reward_models.encoders import load_clip_encoder, load_image_encoder
 from raftdiff.reward_models.encoders.models import ClipEncoder, ContentStyleEncoder, ImageEncoder, is_dinov2
 from raftdiff.reward_models.encoders.sizes import list_encoder_sizes
 from raftdiff.reward_models.text.reward_model import RewardModel
-from raftdiff.storage.manifests import check_manifest, read_meta
 from raftdiff.storage.sample_shards import read_tensors
 
-PREFERENCE_FORMAT = 1  # the `format` in the manifest of a model, which is 1 if it has none
+from .manifest import read_preference_meta
+
 HEAD_FILE = "head.safetensors"
 VOTE_ENCODER = "facebook/dinov2-small"
 ScoreFn = Callable[[Sequence[Sample]], torch.Tensor]
@@ -214,29 +214,6 @@ class PreferenceReward(DifferentiableReward):
 
     def _calibrate(self, raw_B: torch.Tensor) -> torch.Tensor:
         return self.meta["scale"] * (raw_B - self.meta["mean"])
-
-
-def read_preference_meta(folder: Path) -> dict[str, Json]:
-    """Verify the files of a preference model and read its metadata.
-
-    Raises:
-        WeightsError: the folder has no preference model, or the model is corrupt or has a later format.
-    """
-    try:
-        check_manifest(folder)
-    except OSError as error:
-        raise WeightsError(
-            f"{folder} is not a preference model: {error}; `raftdiff preference train` creates one"
-        ) from error
-    meta = read_meta(folder)
-    if "principle" not in meta or "scale" not in meta:
-        raise WeightsError(f"{folder} is not a preference model: its manifest names no principle")
-    if meta.get("format", 1) not in range(1, PREFERENCE_FORMAT + 1):
-        raise WeightsError(
-            f"{folder} has format {short_repr(meta['format'])}, and this version reads up to {PREFERENCE_FORMAT}; "
-            "upgrade raftdiff"
-        )
-    return meta
 
 
 def _load_head(folder: Path, num_features: int) -> PreferenceHead:

@@ -29,7 +29,8 @@ from raftdiff.runtime.devices.batches import AdaptiveBatcher
 from raftdiff.storage.manifests import publish_folder
 
 from .config import PreferenceTrainingConfig
-from .reward import HEAD_FILE, PREFERENCE_FORMAT, PreferenceHead, ScoreFn, compute_features
+from .manifest import PREFERENCE_FORMAT
+from .reward import HEAD_FILE, PreferenceHead, ScoreFn, compute_features
 
 OPENAI_CLIP: dict[str, Json] = {"model": "ViT-L-14-quickgelu", "pretrained": "openai"}
 DEFAULT_CONFIG = PreferenceTrainingConfig()

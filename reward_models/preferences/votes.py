@@ -18,7 +18,8 @@ from raftdiff.functional.preferences import fit_linear_preference
 from raftdiff.principles import Principle
 from raftdiff.storage.manifests import publish_folder
 
-from .reward import HEAD_FILE, PREFERENCE_FORMAT, PreferenceHead, read_preference_meta
+from .manifest import PREFERENCE_FORMAT, read_preference_meta
+from .reward import HEAD_FILE, PreferenceHead
 
 PRINCIPLE = Principle(name="votes", modality="image", direction="more", wording="what the voters prefer")
 MIN_VOTES = 50  # the fewest that were measured

@@ -15,7 +15,7 @@ import pytest
 from PIL import Image
 from pyarrow import parquet
 
-from raftdiff.assembly.prompts import describe_unused_settings
+from raftdiff.assembly.prompt_columns import describe_unused_settings
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.prompts import load_prompts

@@ -33,7 +33,8 @@ from raftdiff.loop.folder.checkpointing import load_export_adapter
 from raftdiff.loop.folder.fingerprints import EVALUATION_PROMPTS, load_fingerprints, save_fingerprints
 from raftdiff.loop.folder.migration import migrate_config
 from raftdiff.loop.reevaluation import find_migration_changes
-from raftdiff.reward_models.preferences.reward import PREFERENCE_FORMAT, PreferenceReward
+from raftdiff.reward_models.preferences.manifest import PREFERENCE_FORMAT
+from raftdiff.reward_models.preferences.reward import PreferenceReward
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.database import Database
 from raftdiff.storage.learner_states import FORMAT_KEY

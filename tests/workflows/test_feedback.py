@@ -20,13 +20,15 @@ from PIL import Image
 from raftdiff.config.loading import dump_saved_config, parse_config
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, ScoringError, StorageError
+from raftdiff.core.registry import model_path
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.principles import Principle, load_principles
 from raftdiff.reward_models.judges.judge import Judge, PairJudgment
 from raftdiff.shapes.captions import corrupt_caption, random_caption
 from raftdiff.shapes.scenes import random_scene, render
 from raftdiff.storage.samples import SampleStore
-from raftdiff.workflows.feedback import FeedbackStore, label_run
+from raftdiff.workflows.feedback import label_run
+from raftdiff.workflows.feedback_store import FeedbackStore
 from raftdiff.workflows.preference_models import fit_principle_weights, train_preference_models
 from support.cli import run_cli, run_cli_failing
 from support.server import make_chat_completion as answered
@@ -379,3 +381,24 @@ def test_weights_that_may_all_be_zero_are_not_written(tmp_path):
     with pytest.raises(DataError, match=r"label about [\d,]+ more pairs"):
         fit_principle_weights(run)
     assert not (run / "preference" / "weights.yaml").exists()
+
+
+@pytest.mark.integration
+def test_weights_need_no_encoder_unless_the_stored_scores_are_of_another_model(tmp_path):
+    run = write_run(tmp_path / "run", make_noisy_samples(40, 6))
+    encoder = Path(shutil.copytree(model_path("shapes", "clip"), tmp_path / "clip"))
+    label_run(run, "oracle", ["shapes/aesthetic", "shapes/overall"], pairs_per_prompt=8)
+    train_preference_models(run, model=str(encoder), epochs=20, principles=["aesthetic"])
+    scores = run / "feedback" / "labels" / "scores-aesthetic.json"
+    stored = scores.read_bytes()
+    scores.unlink()
+    computed = fit_principle_weights(run)
+
+    train_preference_models(run, model=str(encoder), epochs=20, principles=["aesthetic"])
+    hidden = encoder.rename(tmp_path / "hidden")
+    assert fit_principle_weights(run).weights[0].weight == pytest.approx(computed.weights[0].weight)
+
+    hidden.rename(encoder)
+    train_preference_models(run, model=str(encoder), epochs=1, principles=["aesthetic"])
+    scores.write_bytes(stored)
+    assert FeedbackStore(run).read_scores(run / "preference" / "aesthetic") == {}

@@ -51,7 +51,7 @@ from .devices import (
     resolve_dtypes,
 )
 from .preservation import PreservedData, list_general_captions
-from .prompt_check import load_prompt_check
+from .prompt_check import choose_prompt_check, load_prompt_check
 from .prompts import build_other_prompts, inspect_pipeline, resolve_with_prompts
 from .resolve import (
     create_algorithm,
@@ -155,7 +155,8 @@ def build(
             f"the {regularization.num_examples:,} examples in {regularization_data.path} are regularization images: "
             "they get no trigger, and are half of each epoch"
         )
-    before_loading(config, algorithm, InputCounts(len(prompts), len(held_out), num_examples, len(other_prompts)))
+    check = choose_prompt_check(config, held_out, pipeline)
+    before_loading(config, algorithm, InputCounts(len(prompts), len(held_out), num_examples, len(other_prompts), check))
     _log_inputs(config, algorithm, prompts, held_out, user_data, display)
     for line in coverage:
         display.log(line)

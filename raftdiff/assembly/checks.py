@@ -14,6 +14,7 @@ from raftdiff.config.schema import (
     REFERENCE_REWARD,
     WEIGHT_SETTINGS,
     ReferencesConfig,
+    RewardConfig,
     RunConfig,
 )
 from raftdiff.core.algorithm import INCOMPATIBLE_SETTINGS, Algorithm
@@ -46,6 +47,8 @@ class InputCounts(NamedTuple):
     """Number of examples in `data.path`."""
     other_prompts: int = 0
     """Number of prompts of other kinds."""
+    prompt_check: RewardConfig | None = None
+    """The reward that checks the evaluation prompts, if no held-out reward does."""
 
 
 def check_rewards(

@@ -13,7 +13,7 @@ from raftdiff.reporting.usage import is_hub_id
 from raftdiff.runtime.processes.distributed import all_gather
 from raftdiff.stages.context import Display
 
-from .prompts import inspect_pipeline
+from .prompts import InspectFn, inspect_pipeline
 from .rewards import build_reward
 
 # The second is for runs that train on the first.
@@ -49,20 +49,18 @@ def load_prompt_check(
         held_out: the held-out rewards that the user has chosen.
         display: told why the check could not be loaded.
     """
-    has_own_check = any(weighted.weight > 0 and _reads_prompts(weighted.reward) for weighted in held_out)
+    has_own_check = any(weighted.weight > 0 and reads_prompts(weighted.reward) for weighted in held_out)
     is_name_taken = any(weighted.reward.name == PROMPT_CHECK for weighted in (*trained, *held_out))
-    if has_own_check or is_name_taken or not _is_text_to_image(config.model, prompts, pipeline):
+    if has_own_check or is_name_taken:
         return PromptCheck([])
-    used = {(reward.name, reward.options.get("model")) for reward in config.rewards if reward.weight}
-    candidates = _list_candidates(config.model, prompts, pipeline)
-    unused = [reward for reward in candidates if (reward.name, reward.options.get("model")) not in used]
-    if not unused:  # all are trained on, so the evaluations have them anyway
+    check = choose_prompt_check(config, prompts, pipeline)
+    if check is None:
         return PromptCheck([])
 
     rewards = []
     errors = {}
     try:
-        rewards.append(build_reward(unused[0]))
+        rewards.append(build_reward(check))
     except RaftdiffError as error:
         errors[PROMPT_CHECK] = str(error)
     if errors := all_gather(errors):
@@ -71,18 +69,33 @@ def load_prompt_check(
     return PromptCheck(rewards)
 
 
-def _reads_prompts(reward: Reward) -> bool:
+def choose_prompt_check(
+    config: RunConfig, prompts: Sequence[Prompt], pipeline: object, *, inspect: InspectFn = inspect_pipeline
+) -> RewardConfig | None:
+    """Return the reward that checks the prompts if no held-out reward does, without loading it.
+
+    Returns:
+        None if the model is not text-to-image, or if the run trains on all candidates, so that evaluations have them.
+    """
+    model = config.model
+    if model.modality != "image" or any(prompt.input_images for prompt in prompts):
+        return None
+    signature = inspect(model, pipeline)
+    if signature is None or signature.conditioning != "text":
+        return None
+    used = {(reward.name, reward.options.get("model")) for reward in config.rewards if reward.weight}
+    for candidate in _list_candidates(model, prompts, pipeline):
+        if (candidate.name, candidate.options.get("model")) not in used:
+            return candidate
+    return None
+
+
+def reads_prompts(reward: Reward | type[Reward]) -> bool:
     """Return whether a reward compares images with their prompts. PickScore and HPS are fine-tuned CLIPs."""
     from raftdiff.reward_models.clip import ClipReward
 
-    return reward.meaning == FOLLOWS_PROMPTS or isinstance(reward, ClipReward)
-
-
-def _is_text_to_image(model: ModelConfig, prompts: Sequence[Prompt], pipeline: object) -> bool:
-    if model.modality != "image" or any(prompt.input_images for prompt in prompts):
-        return False
-    signature = inspect_pipeline(model, pipeline)
-    return signature is not None and signature.conditioning == "text"
+    reward_class = reward if isinstance(reward, type) else type(reward)
+    return reward.meaning == FOLLOWS_PROMPTS or issubclass(reward_class, ClipReward)
 
 
 def _list_candidates(model: ModelConfig, prompts: Sequence[Prompt], pipeline: object) -> list[RewardConfig]:

@@ -112,7 +112,8 @@ def start_or_resume(run: Run, context: Context, *, resume: bool) -> int:
     fingerprints = compute_fingerprints(run)
     changes = find_migration_changes(run.config, fingerprints)
     _check_inputs(run, context, checkpoint, fingerprints, changes, started=started)
-    if checkpoint is None or checkpoint.round < run.config.rounds:
+    has_rounds_left = checkpoint is None or checkpoint.round < run.config.rounds
+    if has_rounds_left and run.takes_trial_step:
         probe_servers(run)
         run_trial_step(run)  # before config.yaml exists, so that a corrected run can start in the same folder
     provisional = run.checkpoints.load_provisional()

@@ -54,6 +54,8 @@ class Run:
     """Rewards that are only measured in evaluations."""
     lacks_prompt_check: bool = False
     """Whether no reward checks that its images follow their prompts, although one should."""
+    takes_trial_step: bool = True
+    """False if an earlier run with the same objects has passed the trial step."""
     prompts: Sequence[Prompt]
     """The training prompts."""
     held_out: Sequence[Prompt]

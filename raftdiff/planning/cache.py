@@ -18,6 +18,7 @@ from pathlib import Path
 from pydantic import TypeAdapter
 
 from raftdiff.assembly.checks import check_rewards
+from raftdiff.assembly.prompt_check import reads_prompts
 from raftdiff.assembly.prompts import PipelineSignature, inspect_pipeline, is_marked_distilled
 from raftdiff.assembly.rewards import list_model_sizes
 from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
@@ -129,6 +130,19 @@ def list_model_sizes_cached(reward: RewardConfig) -> list[ModelSize]:
     sizes = list_model_sizes(reward)
     _write_entry(entry, serializer.dump_json(sizes))
     return sizes
+
+
+def reads_prompts_cached(reward: RewardConfig) -> bool:
+    """Return `reads_prompts` of a built-in reward, from the cache if possible. False for other rewards."""
+    if not REWARDS.is_builtin(reward.name):
+        return False
+    entry = _get_entry_path("reads-prompts", reward.name)
+    serializer = TypeAdapter(bool)
+    with suppress(OSError, ValueError):
+        return serializer.validate_json(entry.read_bytes())
+    does_read = reads_prompts(REWARDS.load(reward.name))
+    _write_entry(entry, serializer.dump_json(does_read))
+    return does_read
 
 
 def _read_model_files(model: ModelConfig) -> dict[str, bytes]:

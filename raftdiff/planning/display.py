@@ -106,7 +106,7 @@ def _describe_further_looks(plan: Plan) -> str:
     work = plan.further_looks
     cost = f"{work.passes:,} passes"
     if plan.speed:
-        cost += f", {format_estimate(work.images * plan.speed.seconds['evaluate'])}"
+        cost += f", {format_estimate(plan.further_seconds)}"
     return f"if the result is not clear, the final evaluation takes up to {work.images:,} more {plan.noun} ({cost})"
 
 

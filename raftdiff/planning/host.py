@@ -9,7 +9,7 @@ from dataclasses import dataclass
 class HostCosts:
     """Seconds on a 2 GHz core, measured at 1024 pixels (`python -m benchmarks.host_time`).
 
-    All but `report` are for images of one megapixel, and are assumed to grow with the pixels.
+    All but `report` and `prompt_check` are for images of one megapixel, and are assumed to grow with the pixels.
     """
 
     write: float = 0.110
@@ -26,3 +26,5 @@ class HostCosts:
     """To log the images of one evaluation."""
     report: float = 1.8
     """To write report.html once."""
+    prompt_check: float = 1.1 / 4
+    """To score an image with SigLIP B/16: its measured time on one core, divided among an assumed four."""

@@ -136,6 +136,8 @@ class Plan:
     """Number of examples of `data.path` to train on."""
     held_out_data: int = 0
     """Number of examples or preference pairs to evaluate on."""
+    has_prompt_check: bool = False
+    """Whether the run adds the prompt check to its held-out rewards."""
     trajectory: Trajectory | None = None
     """The denoising steps of a sample, for algorithms that train on them."""
     is_guided: bool = False
@@ -245,6 +247,11 @@ class Plan:
     def total_seconds(self) -> float:
         """The estimated duration of the run in one process. NaN if it is not known."""
         return sum(self.seconds.values()) + sum(self.overhead_seconds.values())
+
+    @property
+    def further_seconds(self) -> float:
+        """The most that `further_looks` adds to `total_seconds`. NaN if it is not known."""
+        return self.further_looks.images * self.speed.seconds["evaluate"] if self.speed else math.nan
 
     @property
     def noun(self) -> str:
@@ -370,7 +377,7 @@ class Plan:
     def _count_final_evaluation(self, images: int) -> StageWork:
         """Count the work for some samples, half of which are the base model's."""
         each = images // 2
-        num_scorings = each * (len(self.config.rewards) + len(self.config.evaluation.held_out_rewards))
+        num_scorings = each * self._num_evaluated_rewards
         base = self._count_evaluated_samples(each, num_scorings, is_base_model=True)
         return base + self._count_evaluated_samples(each, num_scorings, is_base_model=False)
 
@@ -423,9 +430,8 @@ class Plan:
 
     def _count_evaluation(self, *, is_base_model: bool) -> StageWork:
         settings = self.config.evaluation
-        rewards = [*self.config.rewards, *settings.held_out_rewards]
         images = self.interim_prompts * settings.seeds_per_prompt * len(settings.guidance_scales or [1.0])
-        num_scorings = images * len(rewards)
+        num_scorings = images * self._num_evaluated_rewards
         if is_base_model and self.config.references and not self.config.references.disliked:
             images += NUM_BASELINE_SAMPLES
         if self.config.triggers:
@@ -437,6 +443,10 @@ class Plan:
         if is_base_model and self.config.model.modality == "text" and not self.algorithm.value_head:
             return replace(work, passes=round(work.passes / 2))  # the base model needs no reference pass for the KL
         return work
+
+    @property
+    def _num_evaluated_rewards(self) -> int:
+        return len(self.config.rewards) + len(self.config.evaluation.held_out_rewards) + int(self.has_prompt_check)
 
     @property
     def _scored_data(self) -> int:

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING
 import torch
 
 from raftdiff.assembly.checks import InputCounts
-from raftdiff.assembly.prompts import build_other_prompts, build_prompts
+from raftdiff.assembly.prompt_check import choose_prompt_check
+from raftdiff.assembly.prompts import PipelineSignature, build_other_prompts, build_prompts
 from raftdiff.assembly.resolve import (
     choose_eval_fraction,
     resolve_data,
@@ -18,14 +19,14 @@ from raftdiff.assembly.resolve import (
     resolve_regularization_data,
 )
 from raftdiff.config.recipes import fill_rounds
-from raftdiff.config.schema import RunConfig
+from raftdiff.config.schema import PROMPT_CHECK, ModelConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import Prompt, Trajectory
 from raftdiff.data.user_data import count_images
 from raftdiff.loop.evaluation.held_out_loss import NUM_NOISE_DRAWS
 from raftdiff.pipelines.diffusion.families import check_fp16_supported
 
-from .cache import inspect_pipeline_cached
+from .cache import inspect_pipeline_cached, reads_prompts_cached
 from .estimate import ResourceEstimate, estimate_resources
 from .gpus import GpuSpec
 from .plan import PerformanceEstimate, Plan
@@ -68,9 +69,11 @@ def build_static_plan(
             config, trains_on_prompts=algorithm.trains_on != "data", inspect=inspect_pipeline_cached
         )
         other_prompts = build_other_prompts(config, held_out, inspect=inspect_pipeline_cached)
-        counts = InputCounts(len(prompts), len(held_out), _count_examples(config, algorithm), len(other_prompts))
+        check = choose_prompt_check(config, held_out, None, inspect=_inspect_or_assume_text)
+        counts = InputCounts(len(prompts), len(held_out), _count_examples(config, algorithm), len(other_prompts), check)
         if config.model.modality == "text":
             num_tokens = _count_tokens(config, [*prompts, *held_out])
+    prompt_check = None if _has_own_prompt_check(config) else counts.prompt_check
     num_held_out_data = round(counts.data * choose_eval_fraction(config, algorithm, counts.data))
     num_training_data = counts.data - num_held_out_data
     if held_out_examples := resolve_held_out_examples(config, algorithm):
@@ -104,7 +107,7 @@ def build_static_plan(
     speed = None
     if gpu and resources:
         resolved_config = _resolve_dtypes(config, gpu).model_copy(update={"sampling": sampling})
-        speed = estimate_speed(gpu, replace(resources, config=resolved_config), passes)
+        speed = estimate_speed(gpu, replace(resources, config=resolved_config, prompt_check=prompt_check), passes)
     return Plan(
         config=config,
         algorithm=algorithm,
@@ -113,11 +116,23 @@ def build_static_plan(
         other_prompts=counts.other_prompts,
         data=num_training_data,
         held_out_data=num_held_out_data,
+        has_prompt_check=prompt_check is not None,
         trajectory=trajectory,
         is_guided=(guidance_scale or 1.0) > 1,
         passes=passes,
         speed=speed,
     )
+
+
+def _inspect_or_assume_text(model: ModelConfig, pipeline: object) -> PipelineSignature:
+    """Return the signature of a pipeline. Those that can be planned before they are downloaded take only text."""
+    return inspect_pipeline_cached(model, pipeline) or PipelineSignature(model.path, "text", [], [])
+
+
+def _has_own_prompt_check(config: RunConfig) -> bool:
+    held_out = config.evaluation.held_out_rewards
+    is_name_taken = any(reward.reported_name == PROMPT_CHECK for reward in (*config.rewards, *held_out))
+    return is_name_taken or any(reward.weight > 0 and reads_prompts_cached(reward) for reward in held_out)
 
 
 def _resolve_dtypes(config: RunConfig, gpu: GpuSpec) -> RunConfig:

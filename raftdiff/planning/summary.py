@@ -7,10 +7,12 @@ import math
 from raftdiff.assembly.devices import can_offload
 from raftdiff.assembly.resolve import trains_on_references
 from raftdiff.core.registry import MODELS
-from raftdiff.reporting.formatting import format_bytes, format_estimate
+from raftdiff.reporting.formatting import format_bytes, format_estimate, format_estimate_range
 from raftdiff.training.round_size import compute_round_size
 
 from .plan import Plan
+
+TIME_TOLERANCE = 1 / 3  # if the final evaluation can add more than this fraction of the time, a range is shown
 
 # Thresholds of the warnings.
 MIN_UPDATES = 100
@@ -65,8 +67,12 @@ def _list_work(plan: Plan) -> list[str]:
 def _format_time(plan: Plan, processes: int) -> str:
     """Format the time of a run, and how much of the run fits into its time limit."""
     minutes = plan.config.minutes
-    whole_time = f"about {format_estimate(plan.total_seconds / processes)}"
-    fraction = 60 * (minutes or math.inf) / (plan.total_seconds / processes or math.nan)
+    seconds = plan.total_seconds / processes
+    further_s = plan.further_seconds / processes
+    whole_time = f"about {format_estimate(seconds)}"
+    if further_s > TIME_TOLERANCE * seconds:
+        whole_time = f"about {format_estimate_range(seconds, seconds + further_s)}"
+    fraction = 60 * (minutes or math.inf) / (seconds or math.nan)
     if not fraction < 1:  # also if the time is not known
         return whole_time
     return f"{minutes:g} min for about {fraction:.0%} of the run, all of which takes {whole_time}"

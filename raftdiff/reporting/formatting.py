@@ -78,6 +78,19 @@ def format_estimate(seconds: float) -> str:
     return f"{round(seconds / unit_seconds / step) * step:g} {unit}"
 
 
+def format_estimate_range(min_seconds: float, max_seconds: float) -> str:
+    """Format the bounds of an estimated duration.
+
+    >>> format_estimate_range(120, 240), format_estimate_range(40, 240), format_estimate_range(230, 240)
+    ('2 to 4 min', '40 s to 4 min', '4 min')
+    """
+    shortest, longest = format_estimate(min_seconds), format_estimate(max_seconds)
+    if shortest == longest:
+        return longest
+    unit = longest.split()[-1]
+    return f"{shortest.removesuffix(f' {unit}')} to {longest}"
+
+
 def format_interval(interval: Interval) -> tuple[str, str]:
     """Format a gain with a precision that matches its uncertainty.
 

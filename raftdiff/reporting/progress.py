@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from .formatting import format_estimate
+from .formatting import format_estimate, format_estimate_range
 
 MAX_SPREAD = 1.25  # of the latest end over the earliest, up to which the time left is one number
 
@@ -78,9 +78,7 @@ class Progress:
             return f"about {format_estimate((min_s + max_s) / 2)} left"
         if min_s < 1:
             return f"up to {format_estimate(max_s)} left"
-        shortest, longest = format_estimate(min_s), format_estimate(max_s)
-        unit = longest.split()[-1]
-        return f"{shortest.removesuffix(f' {unit}')} to {longest} left"
+        return f"{format_estimate_range(min_s, max_s)} left"
 
     def describe_round(self, round: int) -> str:
         """Name a round, with the number of rounds if it is known."""

@@ -13,9 +13,10 @@ from diffusers import AutoencoderKL
 from peft import LoraConfig, inject_adapter_in_model
 
 from raftdiff.assembly.checks import build_algorithm
+from raftdiff.assembly.prompt_check import PROMPT_CHECK_MODELS
 from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import load_preset, parse_config
-from raftdiff.config.schema import AdapterConfig, ModelConfig
+from raftdiff.config.schema import AdapterConfig, ModelConfig, RewardConfig
 from raftdiff.pipelines.diffusion.patches import checkpoint_by_layer
 from raftdiff.pipelines.lora.layers import merge_in_forward
 from raftdiff.planning.architecture import KNOWN_ARCHITECTURES, build_meta_components, make_denoiser_inputs
@@ -126,6 +127,14 @@ def test_times_match_hand_computed_values():
     }
     assert estimate.pass_seconds(gpu) == {"train": 5, "curvature": 7, "drift": 7}
     assert estimate.fixed_seconds == {"sample": 4 * 2 * 20, "evaluate": 4 * 2 * 20 + 2 * 5, "final": 2 * 4 * 2 * 20}
+
+    check = RewardConfig(name="clip", options={"model": PROMPT_CHECK_MODELS[0]})
+    checked = replace(estimate, host=replace(host, prompt_check=6), prompt_check=check)
+    passes = {"sample": 10, "evaluate": 20, "train": 4}
+    assert checked.seconds(gpu, passes)["evaluate"] == estimate.seconds(gpu, passes)["evaluate"] + 6 + 2 * 3
+    assert checked.weights == estimate.weights  # it stays on the CPU
+    assert checked.host_memory(24e9) - estimate.host_memory(24e9) == pytest.approx(4 * 203e6)
+    assert checked.disk["model"] - estimate.disk["model"] == pytest.approx(4 * 203e6)
 
 
 def estimate_training_seconds(model: dict[str, Any], rank: int, batch_size: int) -> float:

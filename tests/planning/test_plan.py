@@ -49,7 +49,8 @@ def plan(config: RunConfig) -> Plan:
 
 
 def list_planned_work(config: RunConfig) -> list[dict[str, StageWork]]:
-    return [made.work for made in plan(config).rounds]
+    """Plan a run of the tiny pipeline, which finds no model for its prompt check in these tests."""
+    return [made.work for made in replace(plan(config), has_prompt_check=False).rounds]
 
 
 STAGES = ("sample", "score", "train")
@@ -80,6 +81,16 @@ def test_demo_counts_match_hand_computed_values():
     assert third["curvature"] == StageWork(passes=8 * 3)
     assert fourth["preview"] == StageWork(images=4, passes=60)  # at the mean cost of the two scales
     assert list(fourth) == ["sample", "score", "log-ratio", "train", "drift", "curvature", "preview"]
+
+
+@pytest.mark.parametrize(
+    ("held_out", "num_rewards"),
+    [([], 1 + 1), ([{"name": "image-stats"}], 2 + 1), ([{"name": "shapes-oracle"}], 2), ([{"name": "pickscore"}], 2)],
+)
+def test_prompt_check_is_counted_unless_a_held_out_reward_reads_prompts(tmp_path, held_out, num_rewards):
+    config = make_tiny_config(tmp_path, rewards=[{"name": "jpeg"}], evaluation={"held_out_rewards": held_out})
+    work = plan(config).rounds[0].work["evaluate"]
+    assert work.scorings == num_rewards * work.images
 
 
 ONE_EPOCH = {"steps": None, "epochs": 1}
@@ -371,6 +382,17 @@ def test_time_is_measured_seconds_times_counts(tmp_path):
     assert made.seconds == {"sample": 16.0, "score": 8.0, "train": 24.0, "evaluate": 36.0}
 
 
+@pytest.mark.parametrize(("sample_s", "expected"), [(0.0, "about 3 to 13 min"), (8.0, "about 65 min")])
+def test_summary_gives_a_range_if_the_final_evaluation_may_add_much(sample_s, expected):
+    seconds = {"sample": sample_s, "score": 0.0, "log-ratio": 0.0, "train": 0.0, "evaluate": 1.0}
+    disk = {"samples": 0, "evaluation": 0, "checkpoints": 0, "lora": 0}
+    speed = PerformanceEstimate(
+        seconds=seconds, pass_seconds={"curvature": 0, "drift": 0}, parameters=1, source="", disk=disk
+    )
+    # 448 samples; 196 images in evaluations and previews, and up to 608 more
+    assert f": {expected}," in format_summary(replace(plan(load_preset("demo")), speed=speed))
+
+
 def test_time_includes_step_size_and_fixed_costs():
     speed = PerformanceEstimate(
         seconds={"sample": 1.0, "score": 0.0, "train": 2.0, "evaluate": 0.0},
@@ -430,7 +452,8 @@ def test_command_prints_summary_first(monkeypatch, tmp_path):
     shown = run_cli("plan", file, "--gpu", "rtx3090").out
     first, source, *others = shown.splitlines()
     assert re.fullmatch(
-        r"On an RTX 3090: about [\d.]+ h, \d+ GB of 24, [\d.]+ GB of RAM, \d+ GB of disk, 11,176 images, 4 updates\.",
+        r"On an RTX 3090: about [\d.]+ to [\d.]+ h, \d+ GB of 24, [\d.]+ GB of RAM, \d+ GB of disk, 11,176 images, "
+        r"4 updates\.",
         first,
     )
     assert source.startswith("time, memory and disk: computed from the architecture of the model and the data sheet")

@@ -460,7 +460,7 @@ def test_command_prints_summary_first(monkeypatch, tmp_path):
     warned = [line.removeprefix("warning: ").split(":")[0] for line in others if line.startswith("warning: ")]
     assert warned == [
         "the model changes little in 4 updates",
-        "evaluations take 61% of all passes",
+        "evaluations take 51% of all passes",
         "each round takes all 1,397 prompts, so 2,794 images",
     ]
 

@@ -19,7 +19,7 @@ from raftdiff.runtime.processes.programs import configure_logging
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
 SIZES: dict[str, dict[str, Any]] = {
-    "wide": {"viewport": {"width": 1440, "height": 900}, "color_scheme": "light"},
+    "wide": {"viewport": {"width": 1280, "height": 900}, "color_scheme": "light"},
     "narrow": {"viewport": {"width": 390, "height": 844}, "color_scheme": "dark"},
 }
 # For each tab: what to click in turn, and what to wait for.

@@ -11,18 +11,17 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
-import torch.nn.functional as F
 from safetensors.torch import load_file, save_file
 
 import raftdiff
 from raftdiff.config.loading import parse_config
 from raftdiff.core.types import Sample
+from raftdiff.verdict.diversity import compute_layout_distance
 
 from .photo_outcomes import BEST_OF, OwnImages
 
 BATCH_SIZE = 32
 FIRST_SEED = 900_000
-THUMBNAIL_SIZE = 8
 
 
 class Classified(NamedTuple):
@@ -63,21 +62,11 @@ def compare_with_own_images(trained: Classified, pool: Classified, class_index: 
     best_GC = prob_GKC[torch.arange(len(prob_GKC)), prob_GKC[:, :, class_index].argmax(1)]
     return OwnImages(
         count=len(own_images),
-        layout_ratio=compute_layout_variety(images) / compute_layout_variety(own_images),
+        layout_ratio=_compute_layout_variety(images) / _compute_layout_variety(own_images),
         contrast_ratio=float(images.std((2, 3)).mean() / own_images.std((2, 3)).mean()),
         best_of_n_fraction=float((best_GC.argmax(1) == class_index).float().mean()),
     )
 
 
-def compute_layout_variety(images: torch.Tensor) -> float:
-    """Return the mean squared distance between thumbnails without their color and contrast, from 0 to about 2.
-
-    Embeddings such as SigLIP's hardly notice that all images have one pose. Never train on this: a model then keeps
-    its pose, and blends it into varied backgrounds.
-
-    Args:
-        images: float32 [N, 3, H, W], at least two.
-    """
-    thumbnails = F.adaptive_avg_pool2d(images, THUMBNAIL_SIZE)
-    layout_ND = F.normalize((thumbnails - thumbnails.mean((2, 3), keepdim=True)).flatten(1))
-    return float(torch.pdist(layout_ND).square().mean())
+def _compute_layout_variety(images: torch.Tensor) -> float:
+    return compute_layout_distance(list(images.flatten(1).numpy()), [""] * len(images))

@@ -1,14 +1,16 @@
 """What is subtracted from the rewards before the samples are ranked (docs/recipe.md#staying-near-the-base-model).
 
 RAFT ranks by r - beta log(p / p_reference) (arXiv 2304.06767, section 3.3). The scale of an image's estimated log-ratio
-depends on the model, so only its standard score within the prompt is used. The spread of a true log-ratio grows like
-the root of the KL divergence, for which the total drift stands in:
+depends on the model, so only its standard score within the prompt is used:
 
-    penalty = kl_weight * sqrt(total drift) * std(r) * max(1, correlation / 0.4) * standard score of the log-ratio
+    penalty = kl_weight * total drift * std(r) * max(saturation, correlation / 0.25) * standard score of the log-ratio
 
-The penalty thus starts at 0, which lets a weak signal through, and grows until it balances the reward. The correlation
-is that of the reward with the log-ratio. It is high for a reward that is easy to raise, which would otherwise pull the
-model much further than one that is hard to raise.
+The penalty starts at 0, which lets a weak signal through, and grows until it balances the reward. Two things raise it:
+
+- The saturation is the first round's std of the scores over the present one. Once most images are good, the steps keep
+  their length, and would spend it on small differences until all images have one pose.
+- The correlation is that of the reward with the log-ratio. It is high for a reward that is easy to raise, which would
+  otherwise pull the model much further than one that is hard to raise.
 """
 
 from __future__ import annotations
@@ -25,7 +27,8 @@ from raftdiff.config.recipes import KL_WEIGHT
 from raftdiff.core.types import Group, ScoredSample
 from raftdiff.functional.selection import reward_key
 
-STRONG_CORRELATION = 0.4  # from here on, the default penalty balances every reward at a total drift of (0.4 / 0.6)^2
+STRONG_CORRELATION = 0.25  # from here on, the default penalty balances every reward at a total drift of 0.25 / 0.6
+MAX_SATURATION = 4.0  # so that an outlier in the first round does not stop a run
 # Of the total drift, at the default `kl_weight`. The noise of the steps adds up to it despite the penalty. A lower
 # limit would shrink the LoRA so often that a weak signal fades before it has added up.
 DEFAULT_DRIFT_LIMIT = 1.0
@@ -39,14 +42,29 @@ def compute_drift_limit(kl_weight: float) -> float:
     return min(DEFAULT_DRIFT_LIMIT * KL_WEIGHT / kl_weight, MAX_DRIFT_LIMIT) if kl_weight else MAX_DRIFT_LIMIT
 
 
-def penalize_log_ratios(groups: Sequence[Group], kl_weight: float, total_drift: float | None) -> list[Group]:
+def compute_score_spreads(groups: Sequence[Group]) -> dict[str, float]:
+    """Return the std within prompts of each weighted reward that varies, before the round's scores are standardized."""
+    names = _list_objectives(groups)
+    spreads = {name: _compute_spread(_center(groups, partial(_get_score, name))) for name in names}
+    return {name: spread for name, spread in spreads.items() if spread}
+
+
+def compute_saturation(first_spreads: Mapping[str, float], spreads: Mapping[str, float]) -> float:
+    """Return the factor by which all rewards have drawn closer together, from 1 to `MAX_SATURATION`."""
+    ratio = min((first_spreads[name] / spread for name, spread in spreads.items()), default=1.0)
+    return min(max(ratio, 1.0), MAX_SATURATION)
+
+
+def penalize_log_ratios(
+    groups: Sequence[Group], kl_weight: float, total_drift: float | None, saturation: float = 1.0
+) -> list[Group]:
     """Add the KL penalty of each sample. Without a total drift, the log-ratios are taken as they are, in nats."""
     if total_drift is None:
         return _add_penalties(groups, {s.sample.id: kl_weight * s.log_ratio for g in groups for s in g.scored})
     rewards = _center(groups, reward_key)
     log_ratios = _standardize(groups, lambda scored: scored.log_ratio)
-    unit = max(_compute_spread(rewards), _compute_covariance(rewards, log_ratios) / STRONG_CORRELATION)
-    weight = kl_weight * math.sqrt(total_drift) * unit
+    unit = max(saturation * _compute_spread(rewards), _compute_covariance(rewards, log_ratios) / STRONG_CORRELATION)
+    weight = kl_weight * total_drift * unit
     return _add_penalties(groups, {sample_id: weight * value for sample_id, value in log_ratios.items()})
 
 
@@ -95,7 +113,7 @@ class RewardGuard:
         return groups
 
     def _list_guarded(self, groups: Sequence[Group]) -> list[str]:
-        names = dict.fromkeys(name for group in groups for scored in group.scored for name in scored.objectives)
+        names = _list_objectives(groups)
         return [name for name in names if name not in self.accepted_losses] if len(names) > 1 else []
 
 
@@ -108,6 +126,14 @@ def _summarize(pools: Sequence[Sequence[ScoredSample]], name: str) -> tuple[floa
     error = np.std(observations) / math.sqrt(len(observations))
     sign = np.sign((score_N - score_N.mean()) @ objective_N)
     return float(score_N.mean()), float(score_N.std()), float(error), float(sign)
+
+
+def _list_objectives(groups: Sequence[Group]) -> list[str]:
+    return list(dict.fromkeys(name for group in groups for scored in group.scored for name in scored.objectives))
+
+
+def _get_score(name: str, scored: ScoredSample) -> float:
+    return scored.scores.get(name, math.nan)
 
 
 def _get_objective(name: str, scored: ScoredSample) -> float:

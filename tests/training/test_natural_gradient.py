@@ -15,7 +15,7 @@ from raftdiff.assembly.resolve import resolve
 from raftdiff.config.recipes import KL_WEIGHT
 from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.types import Example
+from raftdiff.core.types import Example, Group, ScoredSample
 from raftdiff.training.natural_gradient import INITIAL_LENGTH, choose_length
 from raftdiff.training.penalties import DEFAULT_DRIFT_LIMIT
 from support.algorithms import make_learner
@@ -209,3 +209,21 @@ def test_policy_without_a_lora_is_rejected(tmp_path):
     run = make_three_weights_run(config)
     with pytest.raises(ConfigError, match=r"training\.learning_rate: auto needs an ImagePolicy"):
         make_learner(run.policy, run.algorithm, run.config.training, seed=0)
+
+
+@pytest.mark.integration
+def test_state_keeps_the_spread_of_the_first_round_whose_scores_varied(tmp_path):
+    def update(learner, scores):
+        scored = [
+            ScoredSample(sample=pair.sample, scores={"r": score}, objectives={"r": score}, reward=score)
+            for pair, score in zip(pairs, scores, strict=False)
+        ]
+        learner.update([Group(prompt=scored[0].sample.prompt, samples=tuple(scored))])
+
+    first, pairs = start(configure(tmp_path))
+    update(first, [0.0, 0.0])
+    update(first, [0.0, 6.0])
+    second, _ = start(configure(tmp_path))
+    second.load_state(first.state())
+    update(second, [5.0, 6.0])
+    assert second.state()["counters"]["first_spreads.r"].item() == pytest.approx(3)

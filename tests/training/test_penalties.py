@@ -8,7 +8,14 @@ import pytest
 from raftdiff.config.recipes import KL_WEIGHT
 from raftdiff.core.types import Group, Phase, Prompt, Sample, ScoredSample
 from raftdiff.functional.selection import find_tied_for_last, rank_group, reward_key
-from raftdiff.training.penalties import MAX_MULTIPLIER, RewardGuard, compute_drift_limit, penalize_log_ratios
+from raftdiff.training.penalties import (
+    MAX_MULTIPLIER,
+    RewardGuard,
+    compute_drift_limit,
+    compute_saturation,
+    compute_score_spreads,
+    penalize_log_ratios,
+)
 from support.algorithms import make_dpo
 
 
@@ -36,20 +43,39 @@ def list_penalties(groups) -> list[float]:
 
 
 @pytest.mark.parametrize(("reward_scale", "ratio_scale"), [(1, 1), (100, 1), (1, 1e-4)])
-def test_penalty_of_images_is_in_the_spread_of_the_reward_and_grows_with_the_root_of_the_drift(
-    reward_scale, ratio_scale
-):
+def test_penalty_of_images_is_in_the_spread_of_the_reward_and_grows_with_the_drift(reward_scale, ratio_scale):
     group = make_group(r=[4 * reward_scale, 0], log_ratios=[7 * ratio_scale, 9 * ratio_scale])
-    expected = 0.6 * 0.5 * 2 * reward_scale
+    expected = 0.6 * 0.25 * 2 * reward_scale
     assert list_penalties(penalize_log_ratios([group], 0.6, total_drift=0.25)) == pytest.approx([-expected, expected])
 
 
-@pytest.mark.parametrize("correlation", [0.4, 0.7, 1.0])
+@pytest.mark.parametrize("correlation", [0.25, 0.7, 1.0])
 def test_penalty_balances_every_strong_reward_at_the_same_drift(correlation):
     log_ratios = np.array([1, 1, -1, -1])
     rewards = correlation * log_ratios + (1 - correlation**2) ** 0.5 * np.array([1, -1, 1, -1])
-    [group] = penalize_log_ratios([make_group(r=rewards, log_ratios=list(log_ratios))], 0.6, total_drift=4 / 9)
+    [group] = penalize_log_ratios([make_group(r=rewards, log_ratios=list(log_ratios))], 0.6, total_drift=5 / 12)
     assert np.dot([reward_key(scored) for scored in group.samples], log_ratios) == pytest.approx(0)
+
+
+def test_penalty_grows_with_the_saturation():
+    group = make_group(r=[4, 0], log_ratios=[7, 9])
+    assert list_penalties(penalize_log_ratios([group], 1.0, 1.0, saturation=3)) == pytest.approx([-6, 6])
+
+
+def test_spreads_are_of_the_raw_scores_within_prompts():
+    weights = {"a": 10.0}
+    groups = [
+        make_group(text, weights=weights, a=[mean - 2, mean + 2], b=[1, 1]) for text, mean in (("x", 0), ("y", 9))
+    ]
+    assert compute_score_spreads(groups) == pytest.approx({"a": 2})
+
+
+@pytest.mark.parametrize(
+    ("spreads", "saturation"),
+    [({}, 1), ({"a": 12}, 1), ({"a": 2}, 3), ({"a": 2, "b": 0.5}, 2), ({"a": 2, "b": 1}, 1), ({"a": 1e-30}, 4)],
+)
+def test_saturation_is_that_of_the_reward_with_the_most_left_to_learn(spreads, saturation):
+    assert compute_saturation({"a": 6, "b": 1}, spreads) == saturation
 
 
 def test_penalty_of_texts_is_in_nats():
@@ -64,7 +90,7 @@ def test_base_model_has_no_penalty():
 
 def test_penalty_breaks_no_ties():
     groups = [make_group("a", [1, 2, 3], r=[0, 0, 0]), make_group("b", [1, 2, 3], r=[0, 0, 1])]
-    penalized = penalize_log_ratios(groups, 0.6, total_drift=1.0)
+    penalized = penalize_log_ratios(groups, 0.6, total_drift=0.3)
     assert find_tied_for_last(penalized) == {"a-0", "a-1", "a-2", "b-0", "b-1"}
     pairs = make_dpo(pairing="all").select(penalized, round=1, seed=0, phase=Phase(sampled_round=1))
     assert [pair.sample.id for pair in pairs] == ["b-2", "b-2"]

@@ -49,9 +49,9 @@ REPETITION = "repetition"  # texts: see `compute_repetition`
 ENTROPY = "entropy"  # texts: the mean of -log p over the sampled tokens, in nats, under the model that sampled them
 AMONG_BEST = "among_best/"  # images of the base model: the prefix of a measure among those of `list_best_seeds`
 
-MIN_SEEDS_FOR_BEST = 16  # of a prompt
-BEST_FRACTION = 1 / 6
-MIN_BEST_SEEDS = 4
+BEST_FRACTION = 1 / 6  # of a prompt's seeds
+MIN_BEST_SEEDS = 2  # and at most half of them
+MIN_BEST_PAIRS = 6  # of two seeds of a prompt, over all prompts. Fewer would be alike by chance
 
 
 def get_mean(evaluation: Evaluation, name: str) -> float:
@@ -213,21 +213,23 @@ def compute_statistics(
 
 
 def list_best_seeds(samples: Sequence[Sample], evaluation: Evaluation) -> list[int]:
-    """Return the indices of the images with the highest reward, for each prompt that has many seeds.
+    """Return the indices of the images with the highest reward, for each prompt that has enough seeds.
 
-    A reward may ask for one class of many, such as frogs. The variety of the base model's own frogs is then the
-    standard, and not that of all its images.
+    A reward may ask for one class of many, such as frogs, or for a layout. The variety of the base model's own frogs is
+    then the standard, and not that of all its images.
     """
     indices_by_prompt: dict[str, list[int]] = {}
     rewards = evaluation.per_sample.get("reward", ())
     for index, (sample, reward) in enumerate(zip(samples, rewards, strict=False)):
         if sample.image is not None and sample.invalid_reason is None and not math.isnan(reward):
             indices_by_prompt.setdefault(sample.prompt.id, []).append(index)
+    count = MIN_BEST_SEEDS
+    while 0 < len(indices_by_prompt) * math.comb(count, 2) < MIN_BEST_PAIRS:
+        count += 1
     best = []
     for indices in indices_by_prompt.values():
-        if len(indices) >= MIN_SEEDS_FOR_BEST:
-            count = max(MIN_BEST_SEEDS, round(BEST_FRACTION * len(indices)))
-            best += heapq.nlargest(count, indices, key=rewards.__getitem__)
+        if len(indices) >= 2 * count:
+            best += heapq.nlargest(max(count, round(BEST_FRACTION * len(indices))), indices, key=rewards.__getitem__)
     return best
 
 

@@ -15,6 +15,7 @@ from raftdiff.core.types import Prompt, Sample
 from raftdiff.reporting.strengths import StrengthComparison, StrengthResult
 from raftdiff.stages.distances import DistanceCollector
 from raftdiff.verdict.diversity import compute_layout_distance, compute_signature
+from raftdiff.verdict.evaluation import list_best_seeds
 from support.simulated_runs import SimulatedRun
 
 
@@ -66,6 +67,18 @@ def test_class_that_the_reward_asks_for_may_be_as_alike_as_in_the_base_model(is_
     verdict = run.add(draw_class(), clip=2).verdict
     assert verdict.kind == kind
     assert ("vary less" in verdict.summary or "alike" in verdict.summary) == (not is_rewarded)
+
+
+@pytest.mark.parametrize(
+    ("prompts", "seeds", "count"), [(48, 3, 0), (48, 4, 2), (48, 8, 2), (6, 4, 2), (5, 4, 0), (1, 8, 4), (1, 36, 6)]
+)
+def test_best_seeds_are_taken_wherever_they_give_enough_pairs(prompts, seeds, count):
+    run = SimulatedRun(prompts=prompts, seeds=seeds)
+    images = run.draw_images()
+    run.add(images, clip=np.tile(np.arange(seeds, dtype=float), prompts))
+    samples = [Sample(id=str(n), prompt=run.prompts[n], seed=0, image=image) for n, image in enumerate(images)]
+    expected = [index for index in range(run.size) if index % seeds >= seeds - count]
+    assert sorted(list_best_seeds(samples, run.reports[0].evaluations[0])) == expected
 
 
 def with_blanks(run: SimulatedRun, count: int) -> list[torch.Tensor]:

@@ -3,8 +3,7 @@
 RAFT ranks by r - beta log(p / p_reference) (arXiv 2304.06767, section 3.3). The scale of an image's estimated log-ratio
 depends on the model, so only its standard score within the prompt is used:
 
-    weight = min(kl_weight * total drift, 0.4) * max(saturation, correlation / 0.25)
-    penalty = weight * std(r) * standard score of the log-ratio
+    penalty = kl_weight * total drift * std(r) * max(saturation, correlation / 0.25) * standard score of the log-ratio
 
 The penalty starts at 0, which lets a weak signal through, and grows until it balances the reward. Two things raise it:
 
@@ -29,7 +28,6 @@ from raftdiff.core.types import Group, ScoredSample
 from raftdiff.functional.selection import reward_key
 
 STRONG_CORRELATION = 0.25  # from here on, the default penalty balances every reward at a total drift of 0.25 / 0.6
-MAX_WEIGHT = 0.4  # what the total drift adds from here on is the noise of the steps, which no penalty takes back
 MAX_SATURATION = 4.0  # so that an outlier in the first round does not stop a run
 # Of the total drift, at the default `kl_weight`. The noise of the steps adds up to it despite the penalty. A lower
 # limit would shrink the LoRA so often that a weak signal fades before it has added up.
@@ -66,7 +64,7 @@ def penalize_log_ratios(
     rewards = _center(groups, reward_key)
     log_ratios = _standardize(groups, lambda scored: scored.log_ratio)
     unit = max(saturation * _compute_spread(rewards), _compute_covariance(rewards, log_ratios) / STRONG_CORRELATION)
-    weight = min(kl_weight * total_drift, MAX_WEIGHT) * unit
+    weight = kl_weight * total_drift * unit
     return _add_penalties(groups, {sample_id: weight * value for sample_id, value in log_ratios.items()})
 
 

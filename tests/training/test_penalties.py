@@ -59,12 +59,7 @@ def test_penalty_balances_every_strong_reward_at_the_same_drift(correlation):
 
 def test_penalty_grows_with_the_saturation():
     group = make_group(r=[4, 0], log_ratios=[7, 9])
-    assert list_penalties(penalize_log_ratios([group], 0.1, 1.0, saturation=3)) == pytest.approx([-0.6, 0.6])
-
-
-def test_penalty_stops_growing_with_the_drift():
-    group = make_group(r=[4, 0], log_ratios=[7, 9])
-    assert list_penalties(penalize_log_ratios([group], 0.6, total_drift=1.0)) == pytest.approx([-0.8, 0.8])
+    assert list_penalties(penalize_log_ratios([group], 1.0, 1.0, saturation=3)) == pytest.approx([-6, 6])
 
 
 def test_spreads_are_of_the_raw_scores_within_prompts():
@@ -103,7 +98,7 @@ def test_penalty_breaks_no_ties():
 
 def test_lone_samples_are_compared_across_prompts():
     groups = [make_group("a", [0], r=[2]), make_group("b", [1], r=[0])]
-    assert list_penalties(penalize_log_ratios(groups, 0.2, total_drift=1.0)) == pytest.approx([-0.2, 0.2])
+    assert list_penalties(penalize_log_ratios(groups, 1.0, total_drift=1.0)) == pytest.approx([-1, 1])
 
 
 @pytest.mark.parametrize(("factor", "limit"), [(1, 1), (2, 0.5), (0.5, 2), (0.01, 4), (0, 4)])

@@ -1,9 +1,9 @@
-"""Write the tables of the photos in docs/results.md from docs/results/photos.json.
+"""Write the table of the photos in docs/results.md from docs/results/photos.json.
 
     python -m tools.docs.make_photo_table [runs/benchmarks]
 
 With the `--output` of `benchmarks.photos`, it first takes the runs that have finished there.
-`make docs-check` fails while the tables are not what this writes.
+`make docs-check` fails while the table is not what this writes.
 """
 
 from __future__ import annotations
@@ -14,28 +14,20 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from benchmarks.photo_outcomes import COLUMNS, CURRENT, OUTCOME_FILE, OWN_COLUMNS, Outcome, format_own_rows, format_rows
+from benchmarks.photo_outcomes import OUTCOME_FILE, OWN_COLUMNS, Outcome, format_own_rows
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = DOCS / "results.md"
 RESULTS = DOCS / "results" / "photos.json"
-TABLE_REGION = re.compile(r"(?s)(<!-- photos: (?P<version>.*?) -->\n).*?(?=<!-- end -->)")
+TABLE_REGION = re.compile(r"(?s)(<!-- photos: current -->\n).*?(?=<!-- end -->)")
 OUTCOMES = TypeAdapter(list[Outcome])
 
 
 def page() -> str:
-    """Return the page with new tables between the lines `<!-- photos: VERSION -->` and `<!-- end -->`."""
-    outcomes = OUTCOMES.validate_json(RESULTS.read_bytes())
-
-    def fill(region: re.Match[str]) -> str:
-        columns, format_table = (
-            (OWN_COLUMNS, format_own_rows) if region["version"] == CURRENT else (COLUMNS, format_rows)
-        )
-        rows = format_table([outcome for outcome in outcomes if outcome.version == region["version"]])
-        table = "\n".join(f"| {' | '.join(row)} |" for row in (columns, ["---"] * len(columns), *rows))
-        return f"{region[1]}\n{table}\n\n"
-
-    return TABLE_REGION.sub(fill, PAGE.read_text(encoding="utf-8"))
+    """Return the page with a new table between the lines `<!-- photos: current -->` and `<!-- end -->`."""
+    rows = format_own_rows(OUTCOMES.validate_json(RESULTS.read_bytes()))
+    table = "\n".join(f"| {' | '.join(row)} |" for row in (OWN_COLUMNS, ["---"] * len(OWN_COLUMNS), *rows))
+    return TABLE_REGION.sub(lambda region: f"{region[1]}\n{table}\n\n", PAGE.read_text(encoding="utf-8"))
 
 
 def take_runs(output: Path) -> None:

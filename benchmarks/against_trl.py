@@ -1,6 +1,6 @@
 """GRPO and DPO of a public language model, by raftdiff and by trl.
 
-    python -m benchmarks.throughput_text --against trl
+    python -m benchmarks.against_trl
 
 Both train the same LoRA on the same prompts at the same learning rate, in fp32 on one thread and without gradient
 checkpointing. They take turns, each run in a new process. A step is the processor time from one update to the next, so
@@ -93,7 +93,7 @@ def main() -> None:
     """Run each task on both sides, and print its table. Takes half an hour."""
     sides = train_with_raftdiff, train_with_trl
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload([__name__])  # slow to import
+    context.set_forkserver_preload(["benchmarks.against_trl"])  # slow to import
     with context.Pool(1, maxtasksperchild=1) as pool:
         for task in TASKS:
             turns = [pool.apply(run, (side, task, seed)) for seed in range(task.seeds) for side in sides]
@@ -260,3 +260,7 @@ def train_with_trl(
     trainer.remove_callback(PrinterCallback)
     trainer.train()
     return trainer.model
+
+
+if __name__ == "__main__":
+    main()

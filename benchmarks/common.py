@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import argparse
-import copy
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-import numpy as np
 import yaml
 
 from raftdiff.assembly.build import build
@@ -16,11 +14,10 @@ from raftdiff.assembly.devices import build_accelerator, resolve_device, resolve
 from raftdiff.assembly.prompts import resolve_with_prompts
 from raftdiff.assembly.resolve import resolve
 from raftdiff.config.comparison import merge_settings
-from raftdiff.config.loading import diff_configs, load_preset, load_saved_config, parse_config
+from raftdiff.config.loading import diff_configs, load_saved_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.reward import Reward
-from raftdiff.core.types import Evaluation, Interval
-from raftdiff.functional.intervals import seeds_interval
+from raftdiff.core.types import Interval
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.comparison import MethodResult
 from raftdiff.reporting.outcomes import RunOutcome
@@ -28,7 +25,7 @@ from raftdiff.reporting.result import Result
 from raftdiff.runtime.processes.programs import configure_logging
 from raftdiff.runtime.processes.terminal import Console, Table
 
-from .timed_run import TimingDisplay
+from .cpu_time import TimingDisplay
 
 console = Console(width=None if sys.stdout.isatty() else 180)  # tables in a log are not broken
 
@@ -37,36 +34,6 @@ TOY_REWARDS: list[dict[str, Any]] = [
     {"name": "aesthetic", "weight": 1.0, "options": {"model": "shapes", "head": "shapes"}},
     TOY_CLIP | {"weight": 3.0},
 ]
-
-# The benchmarks that start from a preset measure the algorithms as their papers define them, with settings that were
-# tuned for that. benchmarks.recipe measures the defaults.
-PAPER_OPTIONS: dict[str, dict[str, Any]] = {
-    "raft": {"baseline": False, "keep_ties": True},
-    "rest": {"baseline": False, "keep_ties": True},
-    "dpo": {"relative": False, "nll_weight": 0.0},
-    "policy-gradient": {"timestep_fraction": 1.0},
-    "ppo": {"keep_ties": True},
-    "reward-gradient": {"variant": "draft", "reward_cap": None},
-}
-TUNED_SETTINGS: dict[str, dict[str, Any]] = {
-    "shapes-aesthetic": {
-        "rounds": 3,
-        "rewards": TOY_REWARDS,
-        "adapter": {"targets": "all"},
-        "algorithm": {"replay": 0.3},
-        "prompts": {"per_round": 32},
-        "sampling": {"samples_per_prompt": 8, "guidance_scale": 1.5},
-        "training": {
-            "learning_rate": 6e-4,
-            "schedule": "constant",
-            "batch_size": 32,
-            "steps": 24,
-            "ema_decay": 0.95,
-            "timesteps": "high-noise",
-        },
-        "evaluation": {"every": 3, "seeds_per_prompt": 3},
-    },
-}
 
 
 def parse_args(description: str, **options: Any) -> argparse.Namespace:
@@ -100,22 +67,6 @@ def apply_assignments(settings: dict[str, Any], assignments: Sequence[str]) -> d
     return settings
 
 
-def configure_preset(preset: str, output: str, name: str, changes: Mapping[str, Any]) -> RunConfig:
-    """A preset in its tuned form with dotted settings changed, as the run `name`, which never stops early."""
-    tuned = copy.deepcopy(TUNED_SETTINGS.get(preset, {}))
-    values: Any = merge_settings(load_preset(preset).model_dump(mode="json"), tuned)
-    values["evaluation"] |= {"early_stopping": False, "max_final_seeds": 0, "other_prompts": []}
-    for key, value in {**changes, "name": name, "output": output, "tracker": "none"}.items():
-        *sections, last = key.split(".")
-        parent = values
-        for section in sections:
-            parent = parent[section]
-        parent[last] = value
-    algorithm = values["algorithm"]
-    algorithm["options"] = PAPER_OPTIONS.get(algorithm.get("name", "raft"), {}) | algorithm.get("options", {})
-    return parse_config(values, where=name)
-
-
 def run_or_resume(config: RunConfig, rewards: Mapping[str, Reward] | None = None) -> Result:
     """Train a run, or resume it from its folder. `rewards` are objects for names that are not registered."""
     config, _, _ = resolve_with_prompts(config)
@@ -130,17 +81,6 @@ def run_or_resume(config: RunConfig, rewards: Mapping[str, Reward] | None = None
     with TimingDisplay(console, config) as display:
         display.log(f"{config.name}:")
         return run_rounds(build(config, rewards=rewards, display=display, allow_code=True), resume=begun)
-
-
-def compare_runs(
-    left: Sequence[Evaluation], right: Sequence[Evaluation], metric: str, seeds_per_prompt: int
-) -> Interval:
-    """Left minus right, paired by prompt and seed, over one or more runs of each (run seed by run seed): over training
-    seeds, then prompts, and over prompts alone where there is one run of each (`seeds_interval`).
-    """
-    per_sample = [np.array([e.per_sample[metric] for e in side], dtype=float) for side in (left, right)]
-    difference_SN = per_sample[0] - per_sample[1]
-    return seeds_interval(difference_SN, [str(i // seeds_per_prompt) for i in range(difference_SN.shape[1])])
 
 
 def compute_gain(outcomes: Sequence[RunOutcome], metric: str, over: Sequence[RunOutcome] | None = None) -> Interval:

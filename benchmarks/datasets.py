@@ -1,4 +1,4 @@
-"""Small data sets for the toy models, for the algorithms that train on the user's data alone."""
+"""Votes on the toy model's images, and the folders in which the benchmarks keep their data."""
 
 from __future__ import annotations
 
@@ -13,18 +13,11 @@ from raftdiff.assembly.build import build_sampler, load_model
 from raftdiff.config.loading import load_preset, parse_config
 from raftdiff.data.prompts import load_prompts
 from raftdiff.reward_models.outputs import to_array
-from raftdiff.shapes.captions import parse_caption
 from raftdiff.shapes.oracle import rate_image
-from raftdiff.shapes.scenes import random_scene, render
-from raftdiff.shapes.texts import generate_corpus, mistranslate
 from raftdiff.storage.manifests import publish_folder
 
 NUM_VOTES = 150
 WRONG_VOTE_RATE = 0.15
-NUM_TEXTS = 400
-NUM_RENDERINGS = 1536
-COUNTING_PROMPTS = "shapes:count/240"
-HELD_OUT_COUNTING_PROMPTS = "shapes:count/96/5"
 TABLE = "metadata.jsonl"
 
 
@@ -54,34 +47,6 @@ def write_votes(folder: Path) -> None:
         Image.fromarray(images[0]).save(folder / row["chosen"])
         Image.fromarray(images[1]).save(folder / row["rejected"])
         rows.append(row)
-    write_table(folder, rows)
-
-
-def write_renderings(folder: Path) -> None:
-    """Write true renderings of the training prompts for counting, each with its caption."""
-    held_out = load_prompts(HELD_OUT_COUNTING_PROMPTS)
-    captions = [prompt.text for prompt in load_prompts(COUNTING_PROMPTS) if prompt not in held_out]
-    rng = np.random.default_rng(0)
-    for index in range(NUM_RENDERINGS):
-        caption = captions[index % len(captions)]
-        Image.fromarray(render(random_scene(parse_caption(caption), rng))).save(folder / f"{index}.png")
-        (folder / f"{index}.txt").write_text(caption, encoding="utf-8")
-
-
-def write_translations(folder: Path) -> None:
-    """Write correct translations."""
-    corpus = generate_corpus("translation", NUM_TEXTS, seed=21, noisy=False)
-    write_table(folder, ({"prompt": text.prompt, "completion": f" {text.completion}"} for text in corpus))
-
-
-def write_translation_pairs(folder: Path) -> None:
-    """Write pairs of a correct translation and one with the errors that the toy model makes."""
-    rng = np.random.default_rng(0)
-    rows = []
-    for text in generate_corpus("translation", NUM_TEXTS, seed=21, noisy=False):
-        rejected = str(mistranslate(parse_caption(text.completion), rng))
-        if rejected != text.completion:
-            rows.append({"prompt": text.prompt, "chosen": f" {text.completion}", "rejected": f" {rejected}"})
     write_table(folder, rows)
 
 

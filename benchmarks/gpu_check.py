@@ -55,7 +55,7 @@ from .architectures import PATHS
 from .common import HelpFormatter, console, print_table
 from .gpu_learning import configure_experiment, run_experiment, train_short_case
 from .measure import HAS_GPU, clock, measure_matmul_rate
-from .recipe import SHORT_CASES
+from .recipe import TOY_MODELS
 from .throughput import count_flops, measure_peak_memory
 
 Item = TypeVar("Item")
@@ -81,7 +81,7 @@ WORKLOADS = {
     "sd35-medium": ONE_IMAGE,
     "flux-dev": ONE_IMAGE,
 }
-TEXT_WORKLOAD = replace(throughput_text.WORKLOADS["llama8b"], written=64)
+TEXT_WORKLOAD = throughput_text.LLAMA_8B
 MODELS = [*WORKLOADS, "llama8b"]
 TINY = throughput.Workload(side=16, prompts=2, candidates=2, steps=2, training_rows=2, dtype=DTYPE)
 TINY_FAMILIES = {"sd15": "sd-eps", "sdxl": "sdxl", "sd35-medium": "sd3", "flux-dev": "flux"}
@@ -111,7 +111,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=HelpFormatter)
     parser.add_argument("--models", nargs="*", choices=MODELS, default=MODELS, help="the models to measure")
     parser.add_argument(
-        "--cases", nargs="*", choices=SHORT_CASES, default=list(SHORT_CASES), help="the toy models to train"
+        "--cases", nargs="*", choices=TOY_MODELS, default=list(TOY_MODELS), help="the toy models to train"
     )
     parser.add_argument("--json", type=Path, default=Path("gpu-check.json"), help="the file to write")
     parser.add_argument("--tiny", action="store_true", help="use tiny models, and skip the tests")
@@ -351,15 +351,13 @@ def prepare_stages(model: str, policy: Any, tiny: bool) -> Iterator[tuple[str, i
     if model in WORKLOADS:
         workload = TINY if tiny else WORKLOADS[model]
         num_samples = workload.prompts * workload.candidates
-        samplers = throughput.make_samplers(policy, workload)
-        sampling = {"ours": samplers["ours"], "plain": samplers["batched"]}
-        steps, _ = throughput.make_training_steps(policy, workload.training_rows)
-        training = {"ours": steps["ours"], "plain": steps["hand"]}
+        sampling = throughput.make_samplers(policy, workload)
+        training = throughput.make_training_steps(policy, workload.training_rows)
     else:
         workload = TINY_TEXT if tiny else TEXT_WORKLOAD
         num_samples = workload.rows
         sampling = throughput_text.make_samplers(policy, workload)
-        training, _ = throughput_text.make_training_steps(policy, workload)
+        training = throughput_text.make_training_steps(policy, workload)
     # Plain code has the LoRA in the precision of the model too.
     with policy.adapter.cast_for_sampling(policy.denoiser.dtype):
         yield "sampling", num_samples, sampling

@@ -1,59 +1,19 @@
-"""Measure time, memory and FLOP/s on this machine, and print the results.
+"""Measure time, memory and FLOP/s on this machine.
 
 On a CPU seconds are those of computing, which other processes change less than those of the clock.
 """
 
 from __future__ import annotations
 
-import json
-import statistics
 import time
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
 
 import torch
 
 from raftdiff.runtime.devices.precision import DTYPES
 
-from .common import print_table
-
 HAS_GPU = torch.cuda.is_available()
-
-
-@dataclass(frozen=True, kw_only=True)
-class Figure:
-    """A line of a table."""
-
-    model: str
-    what: str
-    value: float
-    unit: str
-    wanted: str = ""
-
-
-def print_figures(figures: Sequence[Figure]) -> None:
-    device = torch.cuda.get_device_name() if HAS_GPU else f"CPU, {torch.get_num_threads()} thread(s)"
-    rows = [[f.model, f.what, f"{f.value:.4g} {f.unit}", f.wanted] for f in figures]
-    print_table(f"\n{device}, torch {torch.__version__}", ["model", "what", "measured", "wanted"], rows)
-
-
-def save_figures(figures: Sequence[Any], path: str) -> None:
-    """Write dataclasses as JSON; an empty path writes nothing."""
-    if path:
-        Path(path).write_text(json.dumps([asdict(f) for f in figures], indent=1))
-
-
-def time_interleaved(functions: Mapping[str, Callable[[], Any]], repeats: int) -> dict[str, float]:
-    """The median seconds of each function. They are called one after the other in every repeat, and once before."""
-    seconds: dict[str, list[float]] = {name: [] for name in functions}
-    for _ in range(1 + repeats):
-        for name, function in functions.items():
-            began = clock()
-            function()
-            seconds[name].append(clock() - began)
-    return {name: statistics.median(times[1:]) for name, times in seconds.items()}
 
 
 def clock() -> float:

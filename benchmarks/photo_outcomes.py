@@ -1,20 +1,16 @@
-"""The figures of the runs of `benchmarks.photos`, and their table and plot. The guide shows the same ones."""
+"""The figures of the runs of `benchmarks.photos`, and their tables and plot."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from pathlib import Path
 
 import matplotlib.pyplot as plt
-import numpy as np
 from pydantic import BaseModel
 
 OUTCOME_FILE = "outcome.json"  # in the folder of a run
-CURRENT = "current"
 COLUMNS = ["class", "run", "seed", "images", "CPU min", "score", "SigLIP", "ViT", "RGB", "contrast", "diversity"]
 COLUMNS += ["verdict"]
-VERSION_COLUMN = "time to the older score"
 BEST_OF = 8
 OWN_COLUMNS = ["class", "run", "seed", "images", "SigLIP", "ViT", f"base, best of {BEST_OF}", "layout", "contrast"]
 OWN_COLUMNS += ["own images"]
@@ -34,7 +30,6 @@ class OwnImages(BaseModel, frozen=True):
 class Outcome(BaseModel, frozen=True):
     """A finished run. Its pairs are figures of the held-out images, before and after training."""
 
-    version: str
     method: str
     class_name: str
     seed: int
@@ -55,32 +50,9 @@ class Outcome(BaseModel, frozen=True):
     own_images: OwnImages | None = None
 
     @property
-    def key(self) -> tuple[str, str, int, str]:
+    def key(self) -> tuple[str, str, int]:
         """What tells the runs of a table apart, in the order of its rows."""
-        return self.method, self.class_name, self.seed, self.version
-
-    @property
-    def label(self) -> str:
-        """The method, and the version if it is an older one."""
-        return self.method if self.version == CURRENT else f"{self.method}, {self.version}"
-
-
-def find_minutes_to_score(outcome: Outcome, score: float) -> float:
-    """Return the time at which a run first reached a score, interpolated between its rounds, or inf."""
-    for index, reached in enumerate(outcome.scores):
-        if reached >= score:
-            span = slice(max(0, index - 1), index + 1)
-            return float(np.interp(score, outcome.scores[span], outcome.minutes[span]))
-    return math.inf
-
-
-def format_time_ratio(outcome: Outcome, outcomes: Sequence[Outcome]) -> str:
-    """Format the time until a run had the last score of its older version, over the time of that version."""
-    older = [other for other in outcomes if other.key[:-1] == outcome.key[:-1] and other.version != CURRENT]
-    if outcome.version != CURRENT or not older:
-        return ""
-    ratio = find_minutes_to_score(outcome, older[0].scores[-1]) / older[0].minutes[-1]
-    return f"{ratio:.2f}" if ratio < math.inf else "not reached"
+        return self.method, self.class_name, self.seed
 
 
 def format_rows(outcomes: Sequence[Outcome]) -> list[list[str]]:
@@ -91,7 +63,7 @@ def format_rows(outcomes: Sequence[Outcome]) -> list[list[str]]:
         rows.append(
             [
                 outcome.class_name,
-                outcome.label,
+                outcome.method,
                 str(outcome.seed),
                 str(outcome.images[-1]),
                 f"{outcome.minutes[-1]:.0f}",
@@ -114,7 +86,7 @@ def format_own_rows(outcomes: Sequence[Outcome]) -> list[list[str]]:
             counts = (outcome.siglip_counts[1], outcome.vit_counts[1])
             fractions = [count[outcome.class_name] / sum(count.values()) for count in counts]
             fractions += [own.best_of_n_fraction, own.layout_ratio, own.contrast_ratio]
-            run = [outcome.class_name, outcome.label, str(outcome.seed), str(outcome.images[-1])]
+            run = [outcome.class_name, outcome.method, str(outcome.seed), str(outcome.images[-1])]
             rows.append([*run, *(f"{fraction:.0%}" for fraction in fractions), str(own.count)])
     return rows
 
@@ -122,18 +94,18 @@ def format_own_rows(outcomes: Sequence[Outcome]) -> list[list[str]]:
 def plot(outcomes: Sequence[Outcome], path: Path) -> None:
     """Plot the score against images and against CPU time, with a column for each class."""
     classes = list(dict.fromkeys(outcome.class_name for outcome in outcomes))
-    labels = list(dict.fromkeys(outcome.label for outcome in sorted(outcomes, key=lambda one: one.version != CURRENT)))
+    methods = list(dict.fromkeys(outcome.method for outcome in outcomes))
     size = (1 + 2.6 * len(classes), 5.2)
     figure, axes = plt.subplots(2, len(classes), figsize=size, sharex="row", sharey=True, squeeze=False)
     lines = {}
     for outcome in outcomes:
         by_images, by_time = axes[:, classes.index(outcome.class_name)]
-        style = f"C{labels.index(outcome.label)}{'-' if outcome.version == CURRENT else '--'}"
-        [lines[outcome.label]] = by_images.plot(outcome.images, outcome.scores, style)
+        style = f"C{methods.index(outcome.method)}"
+        [lines[outcome.method]] = by_images.plot(outcome.images, outcome.scores, style)
         by_time.plot(outcome.minutes, outcome.scores, style)
         by_images.set(xlabel="training images", title=outcome.class_name)
         by_time.set(xlabel="CPU minutes")
     figure.set_layout_engine("constrained")
     figure.supylabel("SigLIP's score", fontsize="medium")
-    figure.legend([lines[label] for label in labels], labels, loc="outside lower center", ncols=len(labels))
+    figure.legend([lines[method] for method in methods], methods, loc="outside lower center", ncols=len(methods))
     figure.savefig(path, dpi=90)

@@ -1,23 +1,18 @@
-"""How fast does a public model of CIFAR-10 learn to draw one class, side by side with an older version?
+"""How fast does a public model of CIFAR-10 learn to draw one class?
 
-Each run is `raftdiff demo photos` with another class, in a process of its own with one thread, and resumes from its
-folder in `--output`. Its curve is SigLIP's score on the fresh images of each round, and on 32 held-out seeds at the
-end. Times are CPU time without evaluations. A ViT that no run trains on also classifies the held-out images.
+Each run is `raftdiff demo photos` with another class, on one thread, and resumes from its folder in `--output`. Its
+curve is SigLIP's score on the fresh images of each round, and on 32 held-out seeds at the end. Times are CPU time
+without evaluations. A ViT that no run trains on also classifies the held-out images.
 A second table compares them with the base model's own images of the class, among the `--pool-images` that it draws.
 
-    python -m benchmarks.photos --classes car ship --seeds 0 1 --images 256 --against 0.8.0
+    python -m benchmarks.photos --classes car ship --seeds 0 1 --images 256
     python -m benchmarks.photos --classes car --methods random --images 384
-    python -m benchmarks.photos --classes car ship horse --quick --set training.epochs=2
-
-`--quick` judges a single step in about half a minute for each class. See `benchmarks.held_out_gain`.
+    python -m benchmarks.photos --classes car ship horse --set training.epochs=2
 """
 
 from __future__ import annotations
 
 import math
-import os
-import subprocess
-import sys
 from argparse import Namespace
 from collections.abc import Sequence
 from functools import cache
@@ -26,33 +21,21 @@ from pathlib import Path
 from typing import Any
 
 import torch
-import yaml
 from torchvision.utils import save_image
 from transformers import AutoImageProcessor, AutoModelForImageClassification
 
-from raftdiff.config.comparison import merge_settings
+from raftdiff.config.comparison import load_compare_config, merge_settings
+from raftdiff.config.loading import PRESETS_DIR, parse_config
 from raftdiff.config.photo_classes import CAPTIONS, IMAGENET_IDS, SIGLIP, VIT
 from raftdiff.core.types import Sample
 from raftdiff.reward_models.content.classes import ZeroShotReward
 from raftdiff.storage.samples import open_evaluation_store
 from raftdiff.workflows.report import rewrite_report
 
-from . import held_out_gain, timed_run
-from .common import apply_assignments, build_parser, print_table
-from .photo_outcomes import (
-    COLUMNS,
-    CURRENT,
-    OUTCOME_FILE,
-    OWN_COLUMNS,
-    VERSION_COLUMN,
-    Outcome,
-    format_own_rows,
-    format_rows,
-    format_time_ratio,
-    plot,
-)
+from .common import apply_assignments, build_parser, print_table, run_or_resume
+from .cpu_time import read_round_seconds
+from .photo_outcomes import COLUMNS, OUTCOME_FILE, OWN_COLUMNS, Outcome, format_own_rows, format_rows, plot
 from .photo_pool import Classified, compare_with_own_images, load_pool
-from .time_to_gain import OLD_COMMITS, REPOSITORY, install_old_version, read_settings
 
 ROUND_IMAGES = 32
 REST_IMPROVE_STEPS = 4  # the rounds that share their images
@@ -72,32 +55,26 @@ def describe_run(class_name: str, num_images: int, method: str = "raft") -> dict
         "prompts": {"source": [CAPTIONS[class_name]]},
         "evaluation": {"every": rounds, "held_out_rewards": [], "max_final_seeds": 0},
     }
-    return merge_settings(read_settings("photos", REPOSITORY), changes, METHODS[method])
+    demo = load_compare_config(PRESETS_DIR / "demos" / "photos.yaml")
+    return merge_settings(demo.base, demo.methods["raft"], changes, METHODS[method])
 
 
-def train(version: str, method: str, class_name: str, seed: int, args: Namespace) -> Path:
+def train(method: str, class_name: str, seed: int, args: Namespace) -> Path:
     """Run or resume one run, and return its folder."""
     output = Path(args.output).absolute() / "photos"
-    is_current = version == CURRENT
-    name = "-".join([version, method, class_name, *(args.set if is_current else []), str(seed)]).replace("=", "-")
-    settings = describe_run(class_name, args.images if is_current else args.against_images, method)
-    settings = merge_settings(settings, {"name": name, "output": str(output), "seed": seed})
+    name = "-".join(["current", method, class_name, *args.set, str(seed)]).replace("=", "-")
+    settings = describe_run(class_name, args.images, method) | {"name": name, "output": str(output), "seed": seed}
     folder = output / name
     if not (folder / "lora").exists():
-        output.mkdir(parents=True, exist_ok=True)
-        file = output / f"{name}.yaml"
-        file.write_text(yaml.safe_dump(apply_assignments(settings, args.set if is_current else [])), encoding="utf-8")
-        root = REPOSITORY if is_current else install_old_version(version, output)
-        environment = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(root)}
-        subprocess.run([sys.executable, "-P", timed_run.__file__, file], env=environment, check=True)
+        run_or_resume(parse_config(apply_assignments(settings, args.set), where=name))
     return folder
 
 
-def measure(version: str, method: str, class_name: str, seed: int, args: Namespace) -> Outcome:
+def measure(method: str, class_name: str, seed: int, args: Namespace) -> Outcome:
     """Train a run, and write its outcome and its held-out images, below those of the base model."""
-    folder = train(version, method, class_name, seed, args)
+    folder = train(method, class_name, seed, args)
     result = rewrite_report(folder)
-    seconds = timed_run.read_round_seconds(folder)
+    seconds = read_round_seconds(folder)
     images, minutes, scores = [], [], []
     num_images = 0
     elapsed = accumulate((seconds[report.round] / 60 for report in result.reports[1:]), initial=0.0)
@@ -117,7 +94,6 @@ def measure(version: str, method: str, class_name: str, seed: int, args: Namespa
     pool = load_pool(describe_run(class_name, ROUND_IMAGES), classify, args.pool_images, folder.parent / "pool")
     save_image(torch.cat([before, after]) / 255, folder.parent / f"{folder.name}.png", nrow=16, padding=1, pad_value=1)
     outcome = Outcome(
-        version=version,
         method=method,
         class_name=class_name,
         seed=seed,
@@ -166,24 +142,16 @@ def count_classes(prob_NC: torch.Tensor) -> dict[str, int]:
 
 
 def main() -> None:
-    parser = build_parser(__doc__ or "", seeds=[0], images=256, against_images=256, pool_images=480)
+    parser = build_parser(__doc__ or "", seeds=[0], images=256, pool_images=480)
     parser.add_argument("--classes", nargs="+", choices=list(CAPTIONS), default=["car", "ship", "bird"])
     parser.add_argument("--methods", nargs="+", choices=list(METHODS), default=["raft"])
-    parser.add_argument("--against", choices=list(OLD_COMMITS), help="also run this version, and compare with it")
     parser.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE", help="settings instead of the defaults")
-    parser.add_argument("--quick", action="store_true", help="judge one step on held-out images instead of training")
     args = parser.parse_args()
     output = Path(args.output).absolute() / "photos"
-    if args.quick:
-        settings = apply_assignments(describe_run(args.classes[0], ROUND_IMAGES), args.set)
-        held_out_gain.print_gains(settings, CAPTIONS, args.classes, args.seeds, output)
-        return
-
-    versions = [CURRENT, args.against] if args.against else [CURRENT]
-    runs = product(args.classes, args.methods, args.seeds, versions)
-    outcomes = [measure(version, method, class_name, seed, args) for class_name, method, seed, version in runs]
-    rows = [[*row, format_time_ratio(one, outcomes)] for row, one in zip(format_rows(outcomes), outcomes, strict=True)]
-    print_table("\nThe base model and the last round, on 32 held-out seeds", [*COLUMNS, VERSION_COLUMN], rows)
+    torch.set_num_threads(1)
+    runs = product(args.classes, args.methods, args.seeds)
+    outcomes = [measure(method, class_name, seed, args) for class_name, method, seed in runs]
+    print_table("\nThe base model and the last round, on 32 held-out seeds", COLUMNS, format_rows(outcomes))
     title = "\nThe run's images of its class, relative to the base model's own"
     print_table(title, OWN_COLUMNS, format_own_rows(outcomes))
     plot(outcomes, output / "curves.png")

@@ -1,4 +1,4 @@
-"""Tastes for the toy models, as a user would write them. Runs name this file, so older versions can load them too."""
+"""Tastes for the toy models, as a user would write them."""
 
 from __future__ import annotations
 

@@ -1,22 +1,16 @@
-"""How fast language models write and are trained, beside plain transformers and peft code on the same machine.
-
-    OMP_NUM_THREADS=1 python -m benchmarks.throughput_text                   # Llama's architecture, 100M parameters
-    OMP_NUM_THREADS=1 python -m benchmarks.throughput_text --models llama10m # for a CPU without bf16 instructions
-    python -m benchmarks.throughput_text --models llama8b                    # the shape of Llama 3 8B, for a GPU
-    python -m benchmarks.throughput_text --against trl                       # whole steps, see against_trl.py
+"""The work that `benchmarks.gpu_check` times on a language model: raftdiff's, and the same with transformers and peft.
 
 Weights are random, and the tokenizer, which ends no text, is the toy model's. Both sides have one model with one
 LoRA and the same texts; plain code is `generate` on the whole batch, and the model's own loss on rows that were encoded
-once. Memory is what a call takes on top of the loaded model, each in a subprocess (on a CPU, as Linux reports it).
+once.
 """
 
 from __future__ import annotations
 
-import multiprocessing
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 import torch
@@ -35,20 +29,10 @@ from raftdiff.shapes import WEIGHTS_DIR
 from raftdiff.shapes.captions import COLORS
 
 from .architectures import init_on_device
-from .common import build_parser
 from .measure import (
-    Figure,
-    get_memory_usage,
     make_optimizer_step,
-    measure_matmul_rate,
-    print_figures,
-    reset_peak_memory,
-    save_figures,
-    time_interleaved,
 )
 
-Work = Literal["writing", "training"]
-SIDES = ("ours", "plain")
 IGNORED = -100  # the label of what the loss leaves out
 
 
@@ -68,90 +52,22 @@ class Workload:
     """Of one optimizer step."""
 
 
-WORKLOADS = {
-    "llama10m": Workload(
-        shape={
-            "vocab_size": 16000,
-            "hidden_size": 256,
-            "intermediate_size": 688,
-            "num_hidden_layers": 4,
-            "num_attention_heads": 4,
-        },
-        rows=8,
-        prompt=32,
-        written=32,
-        training_rows=4,
-    ),
-    "llama100m": Workload(
-        shape={
-            "vocab_size": 32000,
-            "hidden_size": 640,
-            "intermediate_size": 1728,
-            "num_hidden_layers": 12,
-            "num_attention_heads": 10,
-        },
-        rows=32,
-        prompt=64,
-        written=64,
-        training_rows=8,
-    ),
-    "llama8b": Workload(
-        shape={
-            "vocab_size": 128256,
-            "hidden_size": 4096,
-            "intermediate_size": 14336,
-            "num_hidden_layers": 32,
-            "num_attention_heads": 32,
-            "num_key_value_heads": 8,
-            "max_position_embeddings": 8192,
-            "rope_theta": 500000.0,
-        },
-        rows=64,
-        prompt=256,
-        written=256,
-        training_rows=8,
-    ),
-}
-
-
-def main() -> None:
-    parser = build_parser(__doc__ or "", models=["llama100m"], dtypes=["bf16"], repeats=3, json="")
-    parser.add_argument("--against", choices=["plain", "trl"], default="plain", help="trl downloads a model")
-    options = parser.parse_args()
-    if options.against == "trl":
-        from . import against_trl  # trl is slow to import
-
-        return against_trl.main()
-    figures: list[Figure] = []
-    for name in options.models:
-        for dtype in options.dtypes:
-            figures += measure_model(name, dtype, options.repeats)
-            save_figures(figures, options.json)
-    print_figures(figures)
-
-
-def measure_model(name: str, dtype: Dtype, repeats: int) -> Iterator[Figure]:
-    """Measure one model in one compute dtype."""
-    load = WORKLOADS[name]
-
-    def figure(what: str, value: float, unit: str, wanted: str = "") -> Figure:
-        return Figure(model=f"{name}, {dtype}", what=what, value=value, unit=unit, wanted=wanted)
-
-    peaks = {work: [peak(name, dtype, work, side) for side in SIDES] for work in ("writing", "training")}
-    yield figure("matrix product, the best", measure_matmul_rate(dtype) / 1e12, "TFLOP/s")
-    policy = make_policy(load, dtype)
-    writing = time_interleaved(make_samplers(policy, load), repeats)
-    steps, tokens = make_training_steps(policy, load)
-    training = time_interleaved(steps, repeats)
-    for work, seconds, count in (("writing", writing, load.rows * load.written), ("training", training, tokens)):
-        yield figure(work, count / seconds["ours"], "tokens/s")
-        yield figure("... against plain code", seconds["plain"] / seconds["ours"], "x", ">= 0.95")
-        ours, plain = peaks[work]
-        yield figure("... memory on top of the model", ours / 1e9, "GB")
-        yield figure("... against plain code", plain / ours, "x")
-
-
-# -- what is measured -------------------------------------------------------------------------------------------------
+LLAMA_8B = Workload(
+    shape={
+        "vocab_size": 128256,
+        "hidden_size": 4096,
+        "intermediate_size": 14336,
+        "num_hidden_layers": 32,
+        "num_attention_heads": 32,
+        "num_key_value_heads": 8,
+        "max_position_embeddings": 8192,
+        "rope_theta": 500000.0,
+    },
+    rows=64,
+    prompt=256,
+    written=64,
+    training_rows=8,
+)
 
 
 def make_policy(load: Workload, dtype: Dtype) -> LanguagePolicy:
@@ -203,8 +119,8 @@ def make_samplers(policy: LanguagePolicy, load: Workload) -> dict[str, Callable[
     return {"ours": lambda: policy.sample(asked, range(load.rows)), "plain": plain}
 
 
-def make_training_steps(policy: LanguagePolicy, load: Workload) -> tuple[dict[str, Callable[[], Any]], int]:
-    """A step on the same completions by the policy, and by the model's own loss; and their tokens with the prompts'."""
+def make_training_steps(policy: LanguagePolicy, load: Workload) -> dict[str, Callable[[], Any]]:
+    """A step on the same completions by the policy, and by the model's own loss."""
     samples = make_completions(policy, make_prompts(load, load.training_rows), load.written)
     inputs = make_model_inputs(policy, samples)
     step = make_optimizer_step(policy.parameters())
@@ -215,7 +131,7 @@ def make_training_steps(policy: LanguagePolicy, load: Workload) -> tuple[dict[st
     def plain() -> None:
         step(plain_loss(policy, inputs))
 
-    return {"ours": ours, "plain": plain}, int(inputs["attention_mask"].sum())
+    return {"ours": ours, "plain": plain}
 
 
 def make_completions(policy: LanguagePolicy, asked: list[Prompt], length: int) -> list[Sample]:
@@ -257,28 +173,3 @@ def autocast(policy: LanguagePolicy) -> AbstractContextManager[Any]:
     """What transformers' Trainer has for LoRA, whose weights are in fp32."""
     bf16 = policy.sampler.precision != torch.float32
     return torch.autocast(policy.device.type, policy.sampler.precision) if bf16 else nullcontext()
-
-
-# -- memory -----------------------------------------------------------------------------------------------------------
-
-
-def peak(name: str, dtype: Dtype, work: Work, side: str) -> float:
-    """The most bytes that a call holds on top of the model, in a new process."""
-    context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["raftdiff.pipelines.language.policy"])  # slow to import
-    with context.Pool(1) as pool:
-        return pool.apply(_peak, (name, dtype, work, side))
-
-
-def _peak(name: str, dtype: Dtype, work: Work, side: str) -> float:
-    load = WORKLOADS[name]
-    policy = make_policy(load, dtype)
-    function = make_samplers(policy, load)[side] if work == "writing" else make_training_steps(policy, load)[0][side]
-    reset_peak_memory()
-    before = get_memory_usage()
-    function()
-    return get_memory_usage(peak=True) - before
-
-
-if __name__ == "__main__":
-    main()

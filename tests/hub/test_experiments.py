@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 import yaml
 
-from benchmarks import subject
 from raftdiff.config.comparison import CompareConfig, load_compare_config, merge_settings
 from raftdiff.config.loading import PRESETS_DIR
 from raftdiff.workflows.report import rewrite_report
@@ -69,19 +68,6 @@ def test_unconditional_photo_demo(download, tmp_path, monkeypatch):
     assert "pipe.unet = peft.PeftModel.from_pretrained" in model_card
 
 
-def test_subject_experiment(download, tmp_path, monkeypatch):
-    [*map(download, ("google/siglip-base-patch16-224", "facebook/dinov2-small"))]
-    monkeypatch.setattr("raftdiff.stages.generation.NUM_BASELINE_SAMPLES", 2)
-    monkeypatch.setattr(subject, "NUM_EXAMPLES", 5)
-    monkeypatch.setitem(subject.FIRST_STAGE, "rings", {"steps": 2})
-    prompts = subject.CASES["rings"]["prompts"]
-    sizes = {"prompts": prompts[:1], "evaluation": {"prompts": prompts[1:3], "seeds_per_prompt": 2}}
-    monkeypatch.setitem(subject.CASES, "rings", merge_settings(subject.CASES["rings"], sizes))
-    outcomes = subject.train_methods("rings", 0, tmp_path)
-    subject.print_case("rings", [outcomes])
-    assert {"held-out-examples", "ring", "adherence"} < outcomes["then reward gradients"].evaluation.gains.keys()
-
-
 def test_sentiment_experiment(download, tmp_path):
     download("openai-community/gpt2"), download(SENTIMENT)
     config = load_compare_config(EXAMPLES / "sentiment.yaml").model_copy(update={"output": str(tmp_path)})
@@ -119,9 +105,3 @@ def test_principles_experiment(download, run_experiment):
     constants = {"PRINCIPLES": ("polite", "cheerful"), "TRAIN_PROMPTS": prefixes[:4], "HELD_OUT_PROMPTS": prefixes[4:]}
     found = run_experiment("principles", constants, ["worst-case"])
     assert 0 < found["worst-case"]["base"]["polite (judge)"] < 1 and "cheerful" in found["worst-case"]["gains"]
-
-
-def test_yes_or_no_experiment(download, run_experiment):
-    download("HuggingFaceTB/SmolVLM-256M-Instruct")
-    constants = {"PRINCIPLES": {"dark": "a black background"}, "TRAIN_PROMPTS": ["a red circle", "a blue square"]}
-    assert run_experiment("yes_or_no", constants, ["raft"])["raft"]["gains"].keys() >= {"dark", "darkness", "area"}

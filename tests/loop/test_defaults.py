@@ -7,38 +7,31 @@ from typing import Any
 
 import pytest
 
-from benchmarks import options, recipe
+from benchmarks import recipe
 from raftdiff.assembly.build import build
 from raftdiff.assembly.resolve import create_algorithm
 from raftdiff.config.comparison import merge_settings
 from raftdiff.config.schema import RunConfig
-from raftdiff.core.policy import ImagePolicy, TextPolicy
-from raftdiff.core.registry import ALGORITHMS
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.result import Result
 
+TRANSLATION = {
+    "model": {"modality": "text", "path": "shapes"},
+    "prompts": "shapes-text:translation/400",
+    "rewards": ["shapes-translation"],
+    "sampling": {"max_new_tokens": 32, "batch_size": 128},
+    "evaluation": {
+        "prompts": "shapes-text:translation/96/12",
+        "held_out_rewards": [
+            {"name": "shapes-translation", "label": "translation-strict", "options": {"strict": True}}
+        ],
+    },
+}
 
-def train(output: Path, case: str, algorithm: str, **changes: Any) -> Result:
-    settings = {"output": str(output), "algorithm": algorithm, "tracker": "none"}
-    settings = merge_settings(settings, recipe.describe_case(case, algorithm, output), changes)
+
+def train(output: Path, task: dict[str, Any], algorithm: str, **changes: Any) -> Result:
+    settings = merge_settings({"output": str(output), "algorithm": algorithm, "tracker": "none"}, task, changes)
     return run_rounds(build(RunConfig.model_validate(settings)))
-
-
-@pytest.mark.parametrize("name", ALGORITHMS.names())
-@pytest.mark.parametrize(
-    ("modality", "contract", "cases"),
-    [("image", ImagePolicy, ["unet-easy", "rings"]), ("text", TextPolicy, ["translation", "translation-examples"])],
-)
-def test_benchmark_has_a_row_for_each_algorithm_and_modality(name, modality, contract, cases):
-    supported = create_algorithm(RunConfig(algorithm=name, model={"modality": modality})).supported_policies
-    has_row = any(name in recipe.TABLE[case] for case in cases)
-    assert has_row == (not supported or contract in supported)
-
-
-@pytest.mark.parametrize("name", options.OPTIONS)
-def test_benchmark_options_are_valid(name):
-    config = RunConfig.model_validate(merge_settings(recipe.describe_toy_model(5.0), options.OPTIONS[name].changes))
-    create_algorithm(config).validate(config)
 
 
 def test_alignprop_draws_from_all_steps():
@@ -56,14 +49,14 @@ def test_default_beta_of_ipo(modality, beta):
     "algorithm", ["raft", *(pytest.param(name, marks=pytest.mark.integration) for name in ("rest", "dpo"))]
 )
 def test_defaults_improve_the_toy_language_model(tmp_path, algorithm):
-    result = train(tmp_path, "translation", algorithm, rounds=3)
+    result = train(tmp_path, TRANSLATION, algorithm, rounds=3)
     assert result.aligned[0].gains["reward"].low > 0
 
 
 @pytest.mark.integration
 def test_defaults_of_ppo_improve_the_toy_language_model_in_two_objectives(tmp_path):
     strict = {"name": "shapes-translation", "label": "strict", "options": {"strict": True}}
-    result = train(tmp_path, "translation", "ppo", rewards=["shapes-translation", strict], combine="weighted-linear")
+    result = train(tmp_path, TRANSLATION, "ppo", rewards=["shapes-translation", strict], combine="weighted-linear")
     assert result.aligned[0].gains["reward"].low > 0
 
 
@@ -77,5 +70,5 @@ def test_raft_improves_each_toy_model(tmp_path, model):
 @pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["dpo", "rest"])
 def test_defaults_improve_the_toy_model_at_guidance_5(tmp_path, algorithm):
-    result = train(tmp_path, "guidance-5", algorithm, rounds=2, sampling={"num_inference_steps": 10})
+    result = train(tmp_path, recipe.describe_toy_model(), algorithm, rounds=2)
     assert result.aligned[0].gains["reward"].low > 0.3

@@ -12,7 +12,7 @@ from PIL import Image
 from safetensors.torch import load_file, save_file
 
 import raftdiff
-from benchmarks.subject import RingReward, draw_rings
+from benchmarks.rings import RingReward, draw_rings
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.assembly.preservation import list_general_captions
 from raftdiff.assembly.triggers import AmbiguousTriggerError, resolve_triggers

@@ -12,6 +12,7 @@ from peft import LoKrConfig, inject_adapter_in_model
 
 import raftdiff
 from benchmarks import recipe
+from raftdiff.config.overrides import override_config
 from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import ALGORITHMS
@@ -344,7 +345,8 @@ def test_slightly_wrong_slope_is_warning_in_16_bits(tmp_path: Path):
 @pytest.mark.parametrize(("factor", "is_correct"), [(1.0, True), (10.0, False)])
 def test_only_the_correct_gradient_of_a_trained_model_passes_in_bf16(factor: float, is_correct: bool, tmp_path: Path):
     # Unlike a random model's, its loss is so low that a step which changes it by 1% is rounded away.
-    run = raftdiff.build(recipe.configure("transformer-bf16-easy", "raft", 0, tmp_path))
+    config = recipe.configure("transformer-easy", "raft", 0, tmp_path)
+    run = raftdiff.build(override_config(config, model={"dtype": "bf16"}))
     layer = run.policy.denoiser.proj_out
     layer.register_forward_hook(lambda _, args, out: out.detach() + factor * (out - out.detach()))
     with run.checks.activate(strict=False):

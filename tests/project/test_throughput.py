@@ -1,4 +1,4 @@
-"""What the throughput benchmark times is what it says."""
+"""What `make gpu-check` times is what it says."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from benchmarks import throughput_text
-from benchmarks.measure import time_interleaved
 from benchmarks.throughput import BareDenoiser, count_flops, fresh_prompts
 from raftdiff.config.schema import AdapterConfig
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
@@ -53,18 +52,10 @@ def test_flops_include_attention_and_backward_pass():
     assert count_flops(lambda: (q[0, 0] @ weight).sum().backward()) == 2 * (2 * 8 * 4 * 4)
 
 
-def test_compared_variants_are_interleaved():
-    calls = []
-    seconds = time_interleaved({"a": lambda: calls.append("a"), "b": lambda: calls.append("b")}, repeats=2)
-    assert calls == ["a", "b"] * 3  # the first of each is not measured
-    assert seconds.keys() == {"a", "b"} and all(s >= 0 for s in seconds.values())
-
-
-@pytest.mark.parametrize(("name", "parameters"), [("llama100m", 100_449_920), ("llama8b", 8_030_261_248)])
-def test_llm_sizes_match_names(name, parameters):
+def test_llama_has_its_published_size():
     with torch.device("meta"):
-        made = LlamaForCausalLM(LlamaConfig(**throughput_text.WORKLOADS[name].shape))
-    assert sum(p.numel() for p in made.parameters()) == parameters
+        made = LlamaForCausalLM(LlamaConfig(**throughput_text.LLAMA_8B.shape))
+    assert sum(p.numel() for p in made.parameters()) == 8_030_261_248
 
 
 def test_baseline_text_loss_and_gradient_match_policy():

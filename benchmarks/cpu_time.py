@@ -1,33 +1,15 @@
-"""Train a run, and record the CPU time of its rounds. It runs with this version, and as a script with older ones.
-
-python benchmarks/timed_run.py run.yaml
-"""
+"""Record the CPU time of a run's rounds, which other processes change less than the time on the clock."""
 
 from __future__ import annotations
 
 import json
-import sys
 import time
 from collections import Counter
 from pathlib import Path
-from typing import Any
 
-import diffusers
-
-from raftdiff.assembly.build import build
-from raftdiff.config.loading import load_config
 from raftdiff.config.schema import RunConfig
-from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.display import TerminalDisplay
-
-try:
-    from raftdiff.runtime.devices.precision import DTYPES
-    from raftdiff.runtime.processes.programs import configure_logging
-    from raftdiff.runtime.processes.terminal import Console
-except ModuleNotFoundError:  # up to 0.7.0
-    from raftdiff.runtime.precision import DTYPES  # type: ignore[no-redef]
-    from raftdiff.runtime.programs import configure_logging  # type: ignore[no-redef]
-    from raftdiff.runtime.terminal import Console  # type: ignore[no-redef]
+from raftdiff.runtime.processes.terminal import Console
 
 CPU_SECONDS_FILE = "cpu-seconds.json"
 
@@ -61,27 +43,3 @@ def read_round_seconds(folder: Path) -> dict[int, float]:
 def read_cpu_seconds(folder: Path) -> float:
     """Return the CPU time that the rounds of a run have taken."""
     return sum(read_round_seconds(folder).values())
-
-
-def load_without_t5(config: RunConfig) -> Any:
-    """Load the toy transformer, which 0.4.0 cannot do itself. Return None for other models."""
-    if not Path(config.model.path, "transformer").is_dir():
-        return None
-    absent = {"text_encoder_3": None, "tokenizer_3": None}
-    return diffusers.DiffusionPipeline.from_pretrained(
-        config.model.path, dtype=DTYPES.get(config.model.dtype), **absent
-    )
-
-
-def main() -> None:
-    configure_logging()
-    config = load_config(sys.argv[1])
-    with TimingDisplay(Console(), config) as display:
-        run_rounds(
-            build(config, pipeline=load_without_t5(config), display=display, allow_code=True),
-            resume=config.paths.has_run,
-        )
-
-
-if __name__ == "__main__":
-    main()

@@ -138,26 +138,24 @@ class ModelConfig(ShorthandConfig):
     modality: Literal["image", "text"] = "image"
     """Type of output: `image` for a diffusers pipeline, `text` for a language model of transformers."""
     path: str = "shapes"
-    """The model to align: `shapes` (the built-in toy model of this modality), a local folder saved by diffusers or
-    transformers, a hub id, or for images a single `.safetensors` or `.gguf` file (docs/models.md#single-files)."""
+    """The model to align: a hub id, a folder, a single file of an image model (docs/models.md#single-files), or
+    `shapes` for the built-in toy model."""
     config: Annotated[str | None, IMAGE_ONLY] = None
-    """For a single file, the folder or hub id of a pipeline in diffusers' format. It provides the configuration, and
-    the components that the file lacks. By default, diffusers detects the model family and uses its repository; if
-    `--model.path` replaces the model of a preset, that model is used."""
+    """For a single file, the folder or hub id of a pipeline that provides the configuration and the missing components.
+    By default, diffusers detects it. If `--model.path` replaces the model of a preset, that model is the default."""
     vae: Annotated[PathString | None, IMAGE_ONLY] = None
     """Folder, hub id or `.safetensors` file of another VAE, such as `madebyollin/sdxl-vae-fp16-fix`."""
     text_encoders: Annotated[dict[str, PathString], IMAGE_ONLY] = {}
     """Folders, hub ids or `.safetensors` files of other text encoders, by their names in the pipeline, as in
     `{text_encoder_2: ./t5}`."""
     loras: Annotated[OneOrMany[BaseLoraConfig], IMAGE_ONLY] = []
-    """LoRAs or LoKrs to merge into the frozen weights, as in `[{path: style.safetensors, weight: 0.8}]`. They
-    become part of the base model (docs/models.md#loras-in-the-base)."""
+    """LoRAs or LoKrs to merge into the base model (docs/models.md#loras-in-the-base)."""
     training_adapter: Annotated[PathString | None, IMAGE_ONLY] = None
-    """For a few-step model, a frozen LoRA that undoes its distillation. It is active in the denoising loss, but not in
-    sampling or the export. A safetensors file, a folder with one, or `owner/repo` or `owner/repo/file.safetensors` on
-    the Hub (docs/few-step-models.md)."""
+    """For a few-step model, a frozen LoRA that undoes its distillation during training
+    (docs/few-step-models.md#use-a-training-adapter). A safetensors file, a folder with one, or `owner/repo` or
+    `owner/repo/file.safetensors` on the Hub."""
     embeddings: Annotated[OneOrMany[EmbeddingConfig], IMAGE_ONLY] = []
-    """Textual inversions that prompts can use, as in `[{path: my-style.safetensors}]`."""
+    """Textual inversions that prompts can use."""
     revision: str | None = None
     """Hub revision: a branch, tag or commit."""
     variant: Annotated[str | None, IMAGE_ONLY] = None
@@ -166,8 +164,8 @@ class ModelConfig(ShorthandConfig):
     """Data type of the frozen weights. `auto` is bf16 on an NVIDIA GPU, fp16 if that GPU does not support bf16, and
     fp32 on other devices. Trained weights stay in fp32."""
     quantization: Literal["nf4", "int8", "fp8"] | None = None
-    """Number format of the frozen weights in the linear layers of the denoiser, large text encoders and language models
-    (QLoRA). `nf4` has 4 bits and needs an NVIDIA GPU, the others have 8 (docs/gpu.md#quantization)."""
+    """Number format of the frozen weights in the linear layers of the denoiser, large text encoders and language
+    models. `nf4` needs an NVIDIA GPU (docs/gpu.md#quantization)."""
     device: str = "auto"
     """`auto` for the GPU of this process if there is one, or `cpu`, `cuda`, `cuda:1`, `mps`."""
     scheduler: Annotated[PathString | None, IMAGE_ONLY] = None
@@ -180,28 +178,27 @@ class ModelConfig(ShorthandConfig):
     negative_prompt: Annotated[str | None, IMAGE_ONLY] = None
     """Negative prompt for sampling, training and evaluation."""
     call_kwargs: Annotated[Options, IMAGE_ONLY] = {}
-    """Additional arguments for the pipeline's `__call__`, such as `clip_skip: 1`, which counts differently than in
-    web UIs: their "clip skip 2" is `clip_skip: 1` on SD 1.5, and the default on SDXL (docs/models.md#clip-skip)."""
+    """Additional arguments for the pipeline's `__call__`. `clip_skip` counts differently than in web UIs
+    (docs/models.md#clip-skip)."""
     chat_template: Annotated[bool, TEXT_ONLY] = True
-    """Wrap each prompt in the tokenizer's chat template as a user message, if the tokenizer has one. Lists of
-    messages need it. A prompt that is already in the template is not wrapped again."""
+    """Wrap each prompt in the tokenizer's chat template as a user message, unless it is already in the template. Lists
+    of messages need this."""
     attention: Literal["sdpa", "xformers", "flash"] = "sdpa"
     """Attention kernels: PyTorch's own, xformers or flash-attn. The last two need an NVIDIA GPU and a model that
     supports them (docs/gpu.md#speed-up-training)."""
     gradient_checkpointing: bool = False
-    """Recompute activations in the backward pass. Saves memory; training takes about a third longer. A run turns it on
-    if `plan` expects that not even one example would fit on the GPU."""
+    """Recompute activations in the backward pass, to save memory. A run turns it on if `plan` expects that not even one
+    example would fit on the GPU."""
     offload: Literal["auto", "none", "stages", "components"] = "auto"
-    """Which models are offloaded to the CPU while they are not used, on an NVIDIA GPU. `stages`: text encoders, the VAE
-    and rewards; each is moved to the GPU as a whole for its stage. `components`: the same, but text encoders and the
-    VAE are moved layer by layer, which is slower and takes the least memory. `none`: no models. `auto` is `stages` if
-    the weights of the model being aligned take more than a quarter of the GPU's memory, and `none` otherwise."""
+    """Move text encoders, the VAE and rewards from an NVIDIA GPU to the CPU while they are idle. `stages` moves whole
+    models. `components` moves text encoders and the VAE layer by layer, which is slower and takes the least memory.
+    `auto` is `stages` if the model's weights take more than a quarter of the GPU's memory, and otherwise `none`."""
     vae_slicing: Annotated[bool, IMAGE_ONLY] = False
-    """Decode a batch one image at a time. Saves memory; the images are the same. A run turns it on if `plan` expects
-    that a batch would not fit on the GPU."""
+    """Decode one image at a time, to save memory. A run turns it on if `plan` expects that a batch would not fit on the
+    GPU."""
     vae_tiling: Annotated[bool, IMAGE_ONLY] = False
-    """Decode images of more than 512 pixels in tiles. Saves memory; changes the images, and so their rewards.
-    Reward gradients also pass through the VAE in tiles, which makes them approximate."""
+    """Decode images of more than 512 pixels in tiles, to save memory. This changes the images slightly, and makes
+    reward gradients approximate."""
     channels_last: Annotated[bool, IMAGE_ONLY] = True
     """Store the convolutions of UNets and VAEs in the channels-last memory format, which is faster in half precision on
     an NVIDIA GPU with torch 2.15 or newer. Has no effect elsewhere."""
@@ -226,16 +223,13 @@ class AdapterConfig(BaseConfig):
     """Train a LoRA (`lora`), a LoRA and the magnitude of each output channel (`dora`, arXiv 2402.09353), or all weights
     of the denoiser (`full`)."""
     init_from: PathString | None = None
-    """LoRA to continue from: a safetensors file in the format of diffusers, kohya or peft, a folder with one, or the
-    folder of a finished run (docs/lora.md#continue-from-a-lora)."""
+    """A LoRA file, its folder or a finished run to continue from (docs/lora.md#continue-from-a-lora)."""
     triggers: Annotated[OneOrMany[Phrase] | None, IMAGE_ONLY] = None
-    """The trigger of each subject of the LoRA. Prompts that have none get them in turn, and exports name them. If
-    absent, they come from `references.trigger` or folders such as `10_sks dog`, and from `init_from` and `model.loras`.
-    If these state none and all captions share some tags, the run asks. `[]` means none
-    (docs/example-images.md#the-trigger)."""
+    """The trigger of each subject of the LoRA, or `[]` for none. Prompts without a trigger get these in turn. If
+    absent, the run finds them (docs/example-images.md#the-trigger)."""
     reference: Literal["start", "base"] = "start"
-    """What evaluations, preference losses and KL penalties compare the model with: the model with the LoRA
-    `init_from`, or the base model. They are the same without `init_from`."""
+    """What evaluations, preference losses and KL penalties compare the model with. `start` is the base model with the
+    LoRA in `init_from`, and `base` is the base model alone."""
     rank: PositiveInt | None = None
     """LoRA rank. With `init_from`, it is the rank of that LoRA."""
     alpha: PositiveFloat | None = None
@@ -245,29 +239,28 @@ class AdapterConfig(BaseConfig):
     dropout: FractionBelowOne = 0.0
     """LoRA dropout."""
     targets: Literal["attention", "linear", "all"] | OneOrMany[str] | None = None
-    """Layers that get a LoRA: `attention` for the attention projections, `linear` for every linear layer, `all` for
-    every linear layer and ungrouped convolution, or a list of layer-name suffixes. If absent, those of `init_from`,
-    `all` for losses that compare good and bad images and for `sft` on example images, and otherwise `linear`. `linear`
-    and `all` leave out a few layers (docs/lora.md#layers-that-are-left-out)."""
+    """Layers that get a LoRA: the `attention` projections, the `linear` layers, `all` linear layers and ungrouped
+    convolutions, or a list of layer-name suffixes. `linear` and `all` leave out a few layers
+    (docs/lora.md#layers-that-are-left-out). With `init_from`, the default is the layers of that LoRA. `sft` on example
+    images takes `all`."""
     text_encoders: Annotated[bool, IMAGE_ONLY] = False
     """Also train a LoRA on the attention layers of the CLIP text encoders of Stable Diffusion, SDXL, SD3 and Flux
     (docs/lora.md#rank-layers-and-variants)."""
     drop_frozen_encoders: Annotated[bool | None, IMAGE_ONLY] = None
-    """Leave out the weights of `init_from` for text encoders that are not trained. Runs of 0.8.0 or earlier do."""
+    """Drop the text encoder weights of `init_from`, unless they are trained. Runs of 0.8.0 or earlier resume with
+    `true`."""
 
 
 class PromptsConfig(ShorthandConfig):
     """The training prompts (`prompts`)."""
 
     source: str | list[str] = "shapes:bare/24"
-    """A file (.txt, .jsonl, .json, .csv, .tsv, .parquet), a list of prompts, or prompts that come with raftdiff:
-    `packaged:train` and `packaged:held-out` for any image model, and those of the built-in toy models:
-    `shapes:KIND/COUNT/SEED` for captions, `shapes-edit:KIND/COUNT/SEED` for editing instructions with input images, and
-    `shapes-text:TASK/COUNT/SEED` for language models. A model without prompts takes `[]`, or one text for the rewards
-    to read."""
+    """A prompt file, a list of prompts, `packaged:train` or `packaged:held-out` (docs/data.md#prompt-files). The toy
+    models have their own, such as `shapes:KIND/COUNT/SEED` (docs/toy-model.md). A model without prompts takes `[]`, or
+    one text for the rewards to read."""
     per_round: AutoCount | None = AUTO
-    """Maximum number of prompts in each round; `null` for all. No prompt is repeated before all have been used, and
-    one whose samples [all tie](recipe.md#ties) and are not trained on skips its next three turns."""
+    """Maximum number of prompts in each round; `null` for all. No prompt is repeated before all have been used. A
+    prompt whose samples all tie can skip turns (docs/recipe.md#ties)."""
 
 
 class RewardConfig(ShorthandConfig):
@@ -361,7 +354,7 @@ class AlgorithmConfig(ShorthandConfig):
     """A registered algorithm (`raftdiff list`), or `module:Class` with --allow-code. `grpo`, `flow-grpo` and `ddpo` are
     `policy-gradient`."""
     options: Options = {}
-    """Options of the algorithm; docs/reference.md#options-of-algorithms lists them."""
+    """Options of the algorithm (docs/reference.md#options-of-algorithms)."""
     replay: FractionBelowOne = 0.0
     """Fraction of the training set taken from samples that earlier rounds selected."""
     teacher: str | None = None
@@ -411,16 +404,14 @@ class SamplingConfig(BaseConfig):
     num_inference_steps: Annotated[PositiveInt, IMAGE_ONLY] = 20
     """Number of denoising steps."""
     rollout_steps: Annotated[PositiveInt | None, IMAGE_ONLY] = None
-    """Number of denoising steps of the images that a run trains on. Evaluations take `num_inference_steps`. If absent,
-    policy gradients and losses that compare good and bad images take at most 10, unless the model is distilled, and
-    all others take `num_inference_steps` (docs/recipe.md#cheap-rounds)."""
+    """Number of denoising steps of the images that a run trains on. Evaluations take `num_inference_steps`. The default
+    depends on the algorithm, and distilled models keep all their steps (docs/recipe.md#cheap-rounds)."""
     trajectory_sampler: Annotated[TrajectorySampler, IMAGE_ONLY] = "sde"
     """How flow-matching models add noise to the trajectories: `sde` as in Flow-GRPO, or `cps`, coefficients-preserving
     sampling (arXiv 2509.05952), which leaves none of the added noise in the images."""
     sizes: Annotated[OneOrMany[ImageSize], IMAGE_ONLY] = []
-    """Several sizes to generate and train on, as in `[{height: 1024, width: 1024, weight: 2}, {height: 832, width:
-    1216}]`, in place of `model.height` and `model.width`. In each round, every prompt gets one of them for all its
-    samples."""
+    """Several sizes to train on, in place of `model.height` and `model.width`. In each round, every prompt gets one of
+    them for all its samples (docs/models.md#several-image-sizes)."""
     guidance_scale: Annotated[NonNegativeFloat | None, IMAGE_ONLY] = None
     """Classifier-free guidance scale for sampling; the pipeline's default if absent, 1 for no guidance."""
     temperature: Annotated[PositiveFloat, TEXT_ONLY] = 1.0
@@ -451,35 +442,31 @@ class TrainingConfig(BaseConfig):
     """The optimizer, its schedule and the training loss (`training`)."""
 
     learning_rate: LearningRate = "auto"
-    """Learning rate before `schedule`. With `auto`, the run finds the rate at which a round reaches `target_drift`
-    (docs/recipe.md#the-step-size). Prodigy multiplies it with the step size that it estimates, so `auto` is 1 there.
-    `kfac` takes only `auto`."""
+    """With `auto`, the run finds the rate at which a round reaches `target_drift`. `schedule` then scales it. For
+    `prodigy`, it is a factor on the estimated step size, and `auto` is 1. `kfac` takes only `auto`."""
     target_drift: PositiveFloat | None = None
-    """With `learning_rate: auto`, how far a round moves the model before `schedule` scales the rate. For images, this
-    is the squared change of the prediction over the base model's squared error. For texts, it is the KL divergence per
-    token, in nats. [Some runs](recipe.md#the-step-size) on images have a lower default."""
+    """How far a round moves the model, with `learning_rate: auto`. Its unit and its default depend on the model
+    (docs/recipe.md#the-step-size)."""
     text_encoder_learning_rate: Annotated[PositiveFloat | None, IMAGE_ONLY] = None
     """Learning rate for text encoders, with `adapter.text_encoders`; `learning_rate` if absent."""
     optimizer: Literal["kfac", "adamw", "adamw8bit", "adafactor", "prodigy"] | None = None
-    """`kfac`, one natural-gradient step in each round, for a LoRA that learns from good and bad images
-    (docs/recipe.md#the-step); `adamw`; `adamw8bit`, with 8-bit moments (bitsandbytes); `adafactor`, which has no first
-    moment and almost no second one; or `prodigy`, which estimates its step size (prodigyopt). If absent, `kfac`
-    [where it applies](recipe.md#adamw), and otherwise `adamw`."""
+    """`kfac` takes one natural-gradient step in each round (docs/recipe.md#the-step). Where it does not apply, the
+    default is `adamw` (docs/recipe.md#adamw). `adamw8bit` (bitsandbytes) and `adafactor` save memory, and `prodigy`
+    (prodigyopt) estimates its own step size."""
     epochs: PositiveInt | None = None
-    """Passes over the round's training set. Without `steps`, the algorithm chooses (docs/recipe.md). With both, a
-    round ends at whichever comes first."""
+    """Passes over the round's training set. If you also set `steps`, a round ends at whichever comes first."""
     steps: PositiveInt | None = None
-    """Optimizer steps in each round, or with `kfac` the batches of its one step. If absent, `sft` on example images
-    spreads 500 over its first `rounds`."""
+    """Optimizer steps in each round. With `kfac`, the number of batches in its single step. By default, `sft` on
+    example images takes 500 steps in all, divided among the `rounds` that it starts with."""
     batch_size: PositiveInt | None = None
-    """Samples in each optimizer step, over all processes. If absent, 8, unless the algorithm chooses. A run then
-    takes fewer if a round would otherwise have less than 16 steps, or 4 on pairs of images."""
+    """Samples in each optimizer step, over all processes. If absent, 8 for most algorithms. A small round then gets
+    smaller batches, so that it has 16 steps, or 4 if it trains on pairs of images."""
     micro_batch_size: PositiveInt | None = None
     """Samples in one forward pass of one process. If absent, `train`, `resume` and `align` take as many as `plan`
     expects to fit on the GPU; elsewhere it is the whole batch. It is halved if memory runs out."""
     schedule: Literal["constant", "linear", "cosine", "inverse-sqrt"] | None = None
-    """Learning rate schedule over the whole run, after the warm-up. `inverse-sqrt` divides the rate by the root of the
-    round number, so it does not depend on the length of the run. If absent, the algorithm chooses."""
+    """Learning rate schedule over the whole run, after the warm-up. `inverse-sqrt` divides the rate by the square root
+    of the round number."""
     warmup_steps: Annotated[int, Field(ge=0)] = 0
     """Optimizer steps of linear warm-up at the start of the run."""
     weight_decay: NonNegativeFloat = 1e-2
@@ -495,24 +482,21 @@ class TrainingConfig(BaseConfig):
     that compare good and bad images, and otherwise 0.1."""
     loss_weighting: Annotated[Literal["plain", "velocity"], IMAGE_ONLY] = "plain"
     """`plain` is the squared error of the model's own prediction. `velocity` is that of the flow-matching velocity that
-    the prediction implies, so it is the same whatever the model predicts (docs/recipe.md#the-loss)."""
+    the prediction implies (docs/recipe.md#the-loss)."""
     snr_gamma: Annotated[PositiveFloat | None, IMAGE_ONLY] = None
     """Min-SNR weighting (arXiv 2303.09556) of the loss of eps- and v-prediction models; 5 is common. Not available for
     flow-matching models."""
     timesteps: Annotated[TimestepDistribution, IMAGE_ONLY] = "auto"
-    """Distribution of training timesteps. `high-noise` draws noise levels, sigma / (alpha + sigma), in proportion to
-    their value, and `highest-noise` to its cube. With `balanced`, the batches take turns in bands of noise
-    levels, and their gradients are scaled to one norm (docs/recipe.md#layout-and-detail).
-    Flow-matching models are usually trained with `logit-normal` or `mode` (arXiv 2403.03206), which alone
-    have the shift that sampling has at the image's size. `sampler` uses only the timesteps that sampling visits, each
-    equally often; for a model distilled to a few steps, the plain loss at other timesteps would undo the distillation.
-    In the recipe for images (docs/recipe.md), `auto` is `sampler` for a distilled model, and `balanced` for
-    others. Elsewhere it is `uniform`, or `sampler` if the pipeline marks its model as distilled. The pipelines of
-    FLUX.1 schnell and Z-Image-Turbo do not (docs/models.md)."""
+    """Distribution of the training timesteps. `balanced` gives each band of noise levels the same influence
+    (docs/recipe.md#layout-and-detail). `high-noise` draws a noise level, sigma / (alpha + sigma), in proportion to its
+    value, and `highest-noise` to its cube. `logit-normal` and `mode` are usual for flow matching (arXiv 2403.03206),
+    and only they are shifted for the image's size, as sampling is. `sampler` uses only the timesteps of sampling, which
+    protects a distilled model. For losses that compare good and bad images, `auto` is `balanced`, or `sampler` for a
+    distilled model. For other losses it is `uniform`, or `sampler` if the pipeline is marked as distilled, which FLUX.1
+    schnell and Z-Image Turbo are not."""
     ema_decay: UnitInterval | None = None
-    """Decay of an exponential moving average (EMA) of the adapter, which is then sampled, evaluated and exported
-    instead of the latest weights; 0 for none. Without it, `kfac` exports an average over its rounds. If absent, the
-    algorithm chooses (docs/recipe.md)."""
+    """Decay of an exponential moving average (EMA) of the adapter; 0 for none. The run then samples with, evaluates and
+    exports this average. Without it, `kfac` exports an average over its rounds."""
     save_every_steps: PositiveInt | None = None
     """Optimizer steps between checkpoints within a round. With it, the end of each round has one too."""
 
@@ -545,62 +529,58 @@ class EvaluationConfig(BaseConfig):
     """Evaluation on held-out prompts, and early stopping (`evaluation`)."""
 
     every: AutoCount = AUTO
-    """Rounds between evaluations. The base model and the last round are always evaluated. With `early_stopping`, so is
-    a round in between if its own samples score clearly below those of the earlier rounds."""
+    """Rounds between evaluations. The base model and the last round are always evaluated. With `early_stopping`, a
+    round is also evaluated if its training samples score clearly lower than earlier ones."""
     prompts: str | list[str] | None = None
     """Held-out prompts, in any form that `prompts.source` takes. They are removed from the training prompts. If absent,
     `hold_out` decides."""
     hold_out: bool = True
-    """Without `evaluation.prompts`: hold out a fifth of `prompts.source`, 8 to 48 prompts, if it has at least 20. If
-    it has fewer, or with `false`, the training prompts are evaluated with seeds that training never uses, and the
-    verdict says so. Algorithms that train only on your data evaluate on all of `prompts.source`."""
+    """Hold out some of `prompts.source`, unless `evaluation.prompts` is set (docs/data.md#prompt-files). With `false`,
+    the run is evaluated on its training prompts, with other seeds. Algorithms that train only on your data evaluate on
+    all of `prompts.source`."""
     verify_rewards: bool = True
     """When a run resumes, score some of the base model's samples again, and stop if a reward has changed. Turn it off
     for a reward that keeps state between calls."""
     seeds_per_prompt: AutoCount = AUTO
-    """Samples for each held-out prompt. All models are evaluated on the same seeds. With `auto`, an evaluation of
-    images has at least 32 of them, or 128 in a run on `balance`, however few prompts there are."""
+    """Samples for each held-out prompt. With `auto`, an evaluation has at least 32 images, or 128 in a run on
+    `balance`."""
     num_interim_prompts: AutoCount | None = AUTO
     """Number of held-out prompts for the evaluations during training, which only steer the run; `null` for all. The
     final evaluation takes all."""
     max_final_seeds: Annotated[int, Field(ge=0)] | None = None
-    """The final evaluation starts with `seeds_per_prompt` fresh seeds, and takes more while the gain is not clear, up
-    to this many for each prompt (docs/verdicts.md#the-final-evaluation). If absent, 3.5 times as many. With 0,
-    the verdict rests on the evaluations during training."""
+    """Maximum number of seeds for each prompt in the final evaluation (docs/verdicts.md#the-final-evaluation). If
+    absent, 3.5 times `seeds_per_prompt`. With 0, the verdict uses the evaluations during training."""
     other_prompts: str | list[str] | None = None
-    """Prompts of other kinds, on which the exported round is checked for losses and broken samples. If absent, up to 24
-    general ones, unless the held-out prompts are packaged ones or have input images. `[]` for none."""
+    """Prompts of other kinds, on which the exported round is checked for harm; `[]` for none. If absent, up to 24
+    general prompts, unless the held-out prompts are packaged or have input images
+    (docs/verdicts.md#other-kinds-of-prompts)."""
     accepted_losses: OneOrMany[str] = []
-    """Names of rewards that may fall. Training does not protect them (docs/recipe.md#several-rewards). The verdict
-    names their loss, but does not call the model over-optimized."""
+    """Names of rewards that may fall without making the model `over-optimized`. Training does not protect them
+    (docs/recipe.md#several-rewards)."""
     held_out_rewards: RewardConfigList = []
-    """Rewards that are measured but never trained on. If one falls while the trained reward rises, the reward is being
-    hacked. With a negative `weight`, lower is better. Those with a `weight` of 0, and statistics such as `jpeg`, are
-    only shown (docs/troubleshooting.md#reward-hacking)."""
+    """Rewards that are measured but never trained on, in the same form as `rewards`. They reveal reward hacking
+    (docs/troubleshooting.md#reward-hacking)."""
     guidance_scales: Annotated[OneOrMany[NonNegativeFloat], IMAGE_ONLY] = []
     """Guidance scales to evaluate at; the sampling scale if empty. The first one decides which round is the best,
     and the verdict reads all."""
     full_size: Annotated[FullSize | None, IMAGE_ONLY] = None
-    """The size at which the LoRA will be used, if it is trained on smaller images, as in `{height: 1024, width: 1024}`.
-    At the end of the run, it is also compared with the base model at this size, on one seed for each prompt, and on
-    more while it may be worse there. The verdict is `healthy` only if it holds up there too."""
+    """The size at which you will use a LoRA that is trained on smaller images. The final evaluation also judges it at
+    this size (docs/verdicts.md#other-guidance-scales-and-sizes)."""
     min_diversity: UnitInterval | None = None
-    """Fraction of the base model's diversity below which a round has collapsed, across prompts or among the images of
-    one. It is 0 for `sft` on example images, because a model that has learned one subject rightly draws less varied
-    images."""
+    """Fraction of the base model's diversity below which a round has collapsed (docs/verdicts.md#diversity). It is 0
+    for `sft` on example images."""
     early_stopping: bool = True
-    """Stop a run that makes the model worse, or whose reward gives no signal. After harm, a run first goes back to its
-    best round and takes smaller steps (docs/recipe.md#when-a-run-does-harm)."""
+    """Go back to the best round after harm, and stop a run that keeps doing harm or gains nothing
+    (docs/recipe.md#when-a-run-does-harm)."""
 
 
 class DataConfig(ShorthandConfig):
     """The user's own training data (`data`)."""
 
     path: PathString = ""
-    """Your own images with captions, preferences between images, or texts (docs/data.md): a folder, a .jsonl, .json,
-    .csv, .parquet or .tar file, a dataset of the Hugging Face Hub (`owner/name`, or `owner/name:split`), or .parquet
-    files at a URI such as `s3://bucket/*.parquet`. `raftdiff data PATH` shows what is found there. If absent,
-    the data are the example images (`references`). With both, `sft` takes these as regularization images."""
+    """Your images, preferences or texts (docs/data.md): a folder, a file, a Hub dataset (`owner/name` or
+    `owner/name:split`), or .parquet files at a URI. If absent, the data are the images in `references`. With both,
+    `sft` uses these as regularization images."""
     columns: dict[DataColumn, str] = {}
     """Names of your data's columns, if they are not detected: `{image: jpg, caption: title}`."""
     uncaptioned: Annotated[Literal["skip", "empty"] | None, IMAGE_ONLY] = None
@@ -609,20 +589,21 @@ class DataConfig(ShorthandConfig):
     limit: PositiveInt | None = None
     """Number of examples to use, from the first one on; all if absent."""
     eval_fraction: FractionBelowOne | None = None
-    """Fraction of prompts whose preference pairs are held out for evaluation
-    (docs/dpo-and-policy-gradients.md#held-out-pairs); none if absent. `sft` holds out this fraction of its examples,
-    and stops when the loss on them rises. If absent, that is a tenth, at most 64, if there are at least 20."""
+    """Fraction of the data that is held out for evaluation. For preference pairs, it counts prompts, and the default is
+    none (docs/dpo-and-policy-gradients.md#held-out-pairs). For `sft`, the default is a tenth of the examples, up to 64,
+    if there are at least 20."""
     split_by_prompt: bool | None = None
-    """Hold out all examples of a prompt together, even for `sft` on images. Runs of 0.8.0 or earlier do."""
+    """Hold out all examples of a prompt together, even for `sft` on images. Runs of 0.8.0 or earlier resume with
+    `true`."""
     mix_ratio: FractionBelowOne = 0.25
     """Fraction of each round's training set that comes from this data. Algorithms that train on it alone (`sft`,
     offline `dpo`) use all of it, and ReST selects from it as from generated samples."""
     background: Annotated[str, IMAGE_ONLY] = "white"
     """Color to show behind transparent parts, as the name of a CSS color or `#rrggbb`."""
     aspect_ratio_buckets: Annotated[bool | None, IMAGE_ONLY] = None
-    """Train on each image in the size closest to its own aspect ratio, with about as many pixels as the model
-    generates. With `false`, all images are cropped to the size that the model generates, or to the closest of
-    `sampling.sizes`. If absent, the buckets that the model supports are used, unless `sampling.sizes` is set."""
+    """Train on each image in about its own aspect ratio, with as many pixels as the model generates. With `false`,
+    images are cropped to the model's size, or to the closest of `sampling.sizes`. If absent, buckets are used where the
+    model supports them, unless `sampling.sizes` is set."""
 
     @field_validator("background")
     @classmethod
@@ -655,10 +636,11 @@ class ReferencesConfig(ShorthandConfig):
     eval_fraction: FractionBelowOne = 0.2
     """Fraction of the images in `path` that are held out for evaluation."""
     split_near_copies: bool | None = None
-    """Hold out images without their near copies. Runs of 0.8.0 or earlier do."""
+    """Allow a held-out image to have a near copy among the training images. Runs of 0.8.0 or earlier resume with
+    `true`."""
     trigger: Phrase | None = None
-    """A word or phrase that stands for the examples. It is put in front of each prompt, and each caption of an example,
-    that lacks it, or in place of `[trigger]`. If absent, see `adapter.triggers`."""
+    """A word or phrase that stands for the examples. It is added to each prompt and caption that lacks it
+    (docs/example-images.md#the-trigger)."""
 
 
 REFERENCE_REWARD = "reference-similarity"
@@ -678,49 +660,46 @@ class RunConfig(BaseConfig):
     seed: Annotated[int, Field(ge=0)] = 0
     """Seed of every random number in the run."""
     rounds: AutoCount = AUTO
-    """Number of rounds; each one samples, scores, selects and trains. See [the defaults](recipe.md#rounds)."""
+    """Number of rounds, each of which samples, scores and trains (docs/recipe.md#rounds)."""
     budget: PositiveInt | None = None
     """Denoiser passes (for a language model, tokens) after which no further round begins. Evaluations do not count."""
     minutes: PositiveFloat | None = None
-    """Time limit of each `train`, `resume` or `align`, including loading. The run ends before it with an evaluated
-    LoRA, and `resume` continues it (docs/recipe.md#a-time-limit)."""
+    """Time limit of each `train`, `resume` or `align`, including loading (docs/recipe.md#a-time-limit)."""
     model: ModelConfig = ModelConfig()
     adapter: AdapterConfig = AdapterConfig()
     prompts: PromptsConfig = PromptsConfig()
     references: ReferencesConfig | None = None
-    """Example images to resemble. This adds `reference-similarity` to `rewards`, and to `evaluation.held_out_rewards`
-    for the held-out examples, unless they list it already."""
+    """Example images to resemble. They add the reward `reference-similarity`, for training and for evaluation, unless
+    you list it yourself (docs/example-images.md#examples-as-a-reward)."""
     rewards: RewardConfigList = DEFAULT_REWARDS
     """Rewards to train on, as a weighted combination. `{from: runs/demo/preference/weights.yaml}` takes the list
     `rewards` of another file (docs/ai-feedback.md#how-to-run-it)."""
     combine: CombineMethod | None = None
-    """How to combine the rewards. `sum` adds the weighted raw values. `standardized` adds weighted values standardized
-    over the round's samples, with equal spreads within prompts.
-    The others are the formulas of docs/rewards.md#combining, on values standardized over all
-    samples so far. If absent, `standardized`, but `ppo` takes `sum` for one reward and `weighted-linear` for more."""
+    """How several rewards become one score (docs/rewards.md#combining). For `ppo`, the default is `sum` with one
+    reward, and `weighted-linear` with more."""
     algorithm: AlgorithmConfig = AlgorithmConfig()
     sampling: SamplingConfig = SamplingConfig()
     training: TrainingConfig = TrainingConfig()
     evaluation: EvaluationConfig = EvaluationConfig()
     data: DataConfig | None = None
-    """Your own examples, mixed into each round's training set as an anchor. If the reward `preference` has no `path`,
-    they are the votes that it is fitted to instead (docs/sdxl-votes.md)."""
+    """Your own examples, to train on alone or together with the model's samples. If the reward `preference` has no
+    `path`, they are instead the votes that it is fitted to (docs/sdxl-votes.md)."""
     remote_uri: str | None = None
-    """A folder in an object store, such as `s3://bucket/runs`, to copy the run folder to after each round.
-    `raftdiff resume s3://bucket/runs/NAME` continues the run on another machine."""
+    """A folder in an object store, such as `s3://bucket/runs`, in which the run is backed up after each round
+    (docs/several-gpus.md#spot-and-preemptible-instances)."""
     keep_samples: Literal["all", "selected", "none"] = "all"
-    """Samples of earlier rounds that stay on disk: all, those that were trained on, or none. The newest rounds, which a
-    resumed run can need, always keep all. If it is changed, resuming applies it to all earlier rounds first."""
+    """Which samples of earlier rounds stay on disk: all, those that were trained on, or none. The newest rounds always
+    keep all, because resuming can need them. If you change it and resume, it also applies to the earlier rounds."""
     cache_gb: PositiveFloat = 100
-    """Disk space, in GB, for the encoded prompts, data and evaluation images that runs reuse, in `.cache` inside
-    `output`. Beyond it, the least recently used entries are deleted when a run starts."""
+    """Size limit of `.cache` inside `output`, in GB (docs/guarantees.md#caches). Beyond it, the least recently used
+    entries are deleted when a run starts."""
     tracker: Literal["tensorboard", "wandb", "none"] = "tensorboard"
     """Where to log curves, in addition to metrics.jsonl and report.html."""
     max_failed: UnitInterval = 0.25
     """Maximum fraction of a round's samples that may fail to be scored, or contain NaN. Above it the run stops."""
     strict_checks: bool = True
-    """Stop if a measurement of the model or of a reward differs by more than rounding could explain. With `false`, the
-    run warns and continues, and its report has the warning (docs/guarantees.md#tolerances)."""
+    """Stop if a numerical check of the model or of a reward fails. With `false`, the run only warns
+    (docs/guarantees.md#tolerances)."""
 
     @model_validator(mode="after")
     def _check_consistency(self) -> RunConfig:

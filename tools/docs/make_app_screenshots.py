@@ -10,7 +10,6 @@ import shutil
 import tempfile
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
 
 from playwright.sync_api import sync_playwright
 
@@ -18,10 +17,6 @@ from raftdiff.app.server import AppConfig, start
 from raftdiff.runtime.processes.programs import configure_logging
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
-SIZES: dict[str, dict[str, Any]] = {
-    "wide": {"viewport": {"width": 1280, "height": 900}, "color_scheme": "light"},
-    "narrow": {"viewport": {"width": 390, "height": 844}, "color_scheme": "dark"},
-}
 # For each tab: what to click in turn, and what to wait for.
 STEPS = {
     "start": (["a[data-tab=start]", "#rd-goal label"], "#rd-plan >> text=updates"),
@@ -43,20 +38,18 @@ def main() -> None:
         playwright = stack.enter_context(sync_playwright())
         arguments = ["--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu"]
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=arguments)
-        for size, settings in SIZES.items():
-            page = browser.new_context(**settings).new_page()
-            page.set_default_timeout(120_000)
-            page.goto(url)
-            page.wait_for_selector("body[data-tab]")
-            for name, (clicks, result) in STEPS.items():
-                for selector in clicks:
-                    page.click(selector)
-                page.wait_for_selector(result)
-                page.wait_for_timeout(1500)
-                path = IMAGES / f"app-{name}-{size}.png"
-                page.screenshot(path=path)
-                print(path)
-            page.close()
+        page = browser.new_context(viewport={"width": 1280, "height": 900}, color_scheme="light").new_page()
+        page.set_default_timeout(120_000)
+        page.goto(url)
+        page.wait_for_selector("body[data-tab]")
+        for name, (clicks, result) in STEPS.items():
+            for selector in clicks:
+                page.click(selector)
+            page.wait_for_selector(result)
+            page.wait_for_timeout(1500)
+            path = IMAGES / f"app-{name}-wide.png"
+            page.screenshot(path=path)
+            print(path)
         browser.close()
 
 

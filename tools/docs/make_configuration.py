@@ -12,13 +12,13 @@ import inspect
 import re
 import textwrap
 import types
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from itertools import pairwise
 from pathlib import Path
-from typing import Annotated, Any, Literal, Union, get_args, get_origin
+from typing import Any, Literal, NamedTuple, Union, get_args, get_origin
 
-import annotated_types
 import yaml
+from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
 from raftdiff.assembly.resolve import create_algorithm, resolve
@@ -38,56 +38,109 @@ from raftdiff.core.registry import ALGORITHMS
 PAGE = Path(__file__).parents[2] / "docs" / "reference.md"
 BEGIN = "<!-- settings: written by tools/docs/make_configuration.py from the schema and the algorithms -->\n"
 END = "<!-- end of settings -->\n"
+MAX_INLINE_FIELDS = 3  # a section within a section has a table of its own only if it has more
+SIGNS = {"ge": "≥", "gt": ">", "le": "≤", "lt": "<"}  # by the attributes of annotated_types
+TYPE_NAMES = {int: "int", float: "float", str: "str", bool: "bool", type(None): "`null`"}
+
+
+class Row(NamedTuple):
+    """A setting or an option, as its table shows it."""
+
+    key: str
+    type_name: str
+    default: str
+    description: str
 
 
 def page() -> str:
     """The whole page, with the settings as they are now."""
     before, rest = PAGE.read_text(encoding="utf-8").split(BEGIN)
-    return before + BEGIN + "\n".join([*_settings(), *_algorithms()]) + "\n\n" + END + rest.split(END)[1]
+    return (
+        before
+        + BEGIN
+        + "\n".join([*_settings(), *_identity(), *_algorithm_defaults(), *_algorithm_options()])
+        + "\n\n"
+        + END
+        + rest.split(END)[1]
+    )
 
 
 def _settings() -> Iterator[str]:
     run = resolve(RunConfig())
-    yield "The defaults are those of a run that sets nothing: `raft` on images."
-    yield "Where they differ for another algorithm, [its options](#options-of-algorithms) list them."
-    yield from _section("Run", RunConfig, run)
-    for name, field in RunConfig.model_fields.items():
-        section = get_section_class(field.annotation)
-        if section is not None:
-            yield from _section(f"`{name}`", section, getattr(run, name), describe_setting(field))
-            for inner, within in _inner(section):
-                yield from _section(f"`{inner}`", within, None, f"Of `{name}`.")
-    yield from ["", "### What identifies a run", ""]
-    yield (
-        f"A resumed run must have the same {', '.join(f'`{key}`' for key in IMMUTABLE_SETTINGS[:-1])} and "
-        f"`{IMMUTABLE_SETTINGS[-1]}`, but {', '.join(f'`{key}`' for key in MUTABLE_SETTINGS[:-1])} and "
-        f"`{MUTABLE_SETTINGS[-1]}` may change. Other settings may change too, and the run reports which did. "
-        "An input may have another path if its content is the same."
-    )
+    sections = _find_sections(RunConfig)
+    yield "The tables show the values of a run that sets nothing, which is `raft` on images."
+    yield "Texts and other algorithms have [some other defaults](#defaults-of-algorithms)."
+    yield from ["", "### Run", ""]
+    yield from _table(_list_rows(RunConfig, run, skip=sections))
+    tables: dict[str, list[Row]] = {}
+    for name, section in sections.items():
+        yield from ["", f"### `{name}`", ""]
+        if description := describe_setting(RunConfig.model_fields[name]):
+            yield from [_format_text(description), ""]
+        if isinstance(entries := getattr(run, name), list):
+            yield from [f"The default is {_format_default(entries)}. Each entry has these keys:", ""]
+        yield from _table(_list_rows(section, getattr(run, name)))
+        for inner_name, inner in _find_sections(section).items():
+            if inner not in sections.values() and len(inner.model_fields) > MAX_INLINE_FIELDS:
+                yield from ["", f"#### `{inner_name}`", ""]
+                yield from _table_without_repeats(inner_name, list(_list_rows(inner, None)), tables)
 
 
-def _algorithms() -> Iterator[str]:
+def _identity() -> Iterator[str]:
+    yield from ["", "### What identifies a run", "", "These settings cannot change when a run resumes:", ""]
+    yield from _list_by_section(IMMUTABLE_SETTINGS)
+    yield from ["", "The exceptions are:", ""]
+    yield from _list_by_section(MUTABLE_SETTINGS)
+    yield ""
+    yield "All other settings may change. An input may move to another path if its content stays the same."
+
+
+def _list_by_section(keys: Iterable[str]) -> Iterator[str]:
+    """Yield a list item for the keys of each section."""
+    by_section: dict[str, list[str]] = {}
+    for key in keys:
+        section, _, name = key.rpartition(".")
+        by_section.setdefault(section, []).append(f"`{name}`")
+    for section, names in by_section.items():
+        yield f"- in `{section}`: {', '.join(names)}" if section else f"- {', '.join(names)}"
+
+
+def _algorithm_defaults() -> Iterator[str]:
+    yield from ["", "## Defaults of algorithms", "", "These defaults differ from those of `raft` on images."]
+    for modality in ("image", "text"):
+        differences = {
+            name: _list_differences(runs[modality])
+            for name in ALGORITHMS.names()
+            if modality in (runs := _resolve_runs(name))
+        }
+        # Settings that the same algorithms share go into one row.
+        rows: dict[tuple[str, ...], list[str]] = {}
+        for setting in dict.fromkeys(setting for settings in differences.values() for setting in settings):
+            names = tuple(name for name, settings in differences.items() if setting in settings)
+            rows.setdefault(names, []).append(setting)
+        yield from ["", f"| For {modality}s | Defaults |", "|---|---|"]
+        for names in sorted(rows, key=len, reverse=True):
+            label = "all" if len(names) == len(differences) else ", ".join(f"`{name}`" for name in names)
+            yield f"| {label} | {', '.join(rows[names])} |"
+
+
+def _algorithm_options() -> Iterator[str]:
     yield from ["", "## Options of algorithms", "", "Set these under `algorithm.options`."]
+    tables: dict[str, list[Row]] = {}
     for name in ALGORITHMS.names():
         cls = ALGORITHMS.load(name)
         meanings = {field: text for parent in reversed(cls.__mro__) for field, text in _docstrings(parent).items()}
+        fields = cls.__pydantic_fields__
+        if bare := sorted(fields.keys() - meanings.keys()):
+            raise SystemExit(f"{inspect.getfile(cls)}: write a docstring under the option {bare[0]!r}")
+        algorithms = {modality: create_algorithm(run) for modality, run in _resolve_runs(name).items()}
+        rows = []
+        for option, field in fields.items():
+            default = _format_option(algorithms, option)
+            rows.append(Row(option, _format_field_type(field, default), default, meanings[option]))
         yield from ["", f"### `{name}`", "", ALGORITHMS.describe(name), ""]
-        runs = _resolve_runs(name)
-        if differences := _describe_differences(runs):
-            yield from [differences, ""]
-        if fields := cls.__pydantic_fields__:
-            if bare := sorted(fields.keys() - meanings.keys()):
-                raise SystemExit(f"{inspect.getfile(cls)}: write a docstring under the option {bare[0]!r}")
-            algorithms = {modality: create_algorithm(run) for modality, run in runs.items()}
-            yield from _table(
-                (
-                    field,
-                    _format_option(algorithms, field),
-                    _format_type(info.annotation, info.metadata),
-                    meanings[field],
-                )
-                for field, info in fields.items()
-            )
+        if rows:
+            yield from _table_without_repeats(name, rows, tables)
 
 
 def _resolve_runs(algorithm: str) -> dict[str, RunConfig]:
@@ -101,19 +154,13 @@ def _resolve_runs(algorithm: str) -> dict[str, RunConfig]:
     return runs
 
 
-def _describe_differences(runs: dict[str, RunConfig]) -> str:
-    """The settings in which these runs differ from the Default columns."""
-    default_run = resolve(RunConfig())
-    sentences = []
-    for modality, run in runs.items():
-        settings = [
-            f"`{key}: {_format_value(value)}`"
-            for key, (_, value) in diff_configs(default_run, run).items()
-            if not key.startswith(("algorithm.", "model.")) and key not in find_inapplicable_settings(run)
-        ]
-        if settings:
-            sentences.append(f"Its defaults for {modality}s: {', '.join(settings)}.")
-    return " ".join(sentences)
+def _list_differences(run: RunConfig) -> list[str]:
+    """The settings in which a run differs from the Default columns."""
+    return [
+        f"`{key}: {_format_value(value)}`"
+        for key, (_, value) in diff_configs(resolve(RunConfig()), run).items()
+        if not key.startswith(("algorithm.", "model.")) and key not in find_inapplicable_settings(run)
+    ]
 
 
 def _format_option(algorithms: dict[str, Algorithm], option: str) -> str:
@@ -137,75 +184,79 @@ def _docstrings(cls: type) -> dict[str, str]:
     }
 
 
-def _section(title: str, model: type[BaseConfig], resolved: object, description: str | None = None) -> Iterator[str]:
-    """A section with the values of `resolved`, or with the defaults of the schema if a default run lacks it."""
-    yield from ["", f"### {title}", ""]
-    if description:
-        yield from [" ".join(description.split()), ""]
-    outer = {get_section_class(field.annotation): name for name, field in RunConfig.model_fields.items()}
-    type_names = {
-        name: _format_type(field.annotation, field.metadata)
-        if (section := get_section_class(field.annotation)) is None
-        else f"{_format_section_type(field.annotation)}, [below](#{outer.get(section, name)})"
-        for name, field in model.model_fields.items()
-    }
-    rows = []
+def _find_sections(model: type[BaseConfig]) -> dict[str, type[BaseConfig]]:
+    """The fields that are sections, or lists of them."""
+    classes = {name: get_section_class(field.annotation) for name, field in model.model_fields.items()}
+    return {name: section for name, section in classes.items() if section is not None}
+
+
+def _list_rows(model: type[BaseConfig], resolved: object, skip: Container[str] = ()) -> Iterator[Row]:
+    """The rows of a section, with the values of `resolved`, or those of the schema if a default run lacks it."""
+    outer = {section: name for name, section in _find_sections(RunConfig).items()}
     for name, field in model.model_fields.items():
-        default = getattr(resolved, name) if isinstance(resolved, model) else field.default
-        rows.append((name, _format_default(default), type_names[name], describe_setting(field)))
+        if name in skip:
+            continue
+        default = _format_default(getattr(resolved, name) if isinstance(resolved, model) else field.default)
+        section = get_section_class(field.annotation)
+        if section is None:
+            yield Row(name, _format_field_type(field, default), default, describe_setting(field))
+            continue
+        is_list = get_origin(field.annotation) is list
+        type_name = "list" if is_list else "mapping"
+        if section in outer or len(section.model_fields) > MAX_INLINE_FIELDS:
+            yield Row(name, f"[{type_name}](#{outer.get(section, name)})", default, describe_setting(field))
+            continue
+        yield Row(name, type_name, default, describe_setting(field))
+        for row in _list_rows(section, None):
+            yield row._replace(key=f"{name}[].{row.key}" if is_list else f"{name}.{row.key}")
+
+
+def _table(rows: Iterable[Row]) -> Iterator[str]:
+    yield from ["| Key | Type | Default | Description |", "|---|---|---|---|"]
+    for row in rows:
+        yield f"| `{row.key}` | {row.type_name} | {row.default} | {_format_text(row.description)} |"
+
+
+def _table_without_repeats(name: str, rows: list[Row], tables: dict[str, list[Row]]) -> Iterator[str]:
+    """A table that refers to the earlier `tables` for the rows that it shares with them. It is then added to these."""
+    for earlier_name, earlier_rows in tables.items():
+        if shared := [f"`{row.key}`" for row in rows if row in earlier_rows]:
+            yield from [f"These are the same as in [`{earlier_name}`](#{earlier_name}): {', '.join(shared)}.", ""]
+            rows = [row for row in rows if row not in earlier_rows]
+    tables[name] = rows
     yield from _table(rows)
 
 
-def _table(rows: Iterable[tuple[str, str, str, str]]) -> Iterator[str]:
-    """Rows of name, default, type in words, and description."""
-    yield from ["| Key | Type | Default | |", "|---|---|---|---|"]
-    for name, default, type_name, description in rows:
-        meaning = " ".join(description.split()).replace("|", "\\|")
-        meaning = re.sub(r"docs/([\w-]+)(\.md[\w#-]*)", r"[\1](\1\2)", meaning)
-        yield f"| `{name}` | {type_name} | {default} | {meaning} |"
+def _format_text(docstring: str) -> str:
+    """A docstring in one line, with links in place of the paths of pages."""
+    text = " ".join(docstring.split()).replace("|", "\\|")
+    return re.sub(r"docs/([\w-]+\.md[\w#-]*)", r"[details](\1)", text)
 
 
-def _inner(model: type[BaseConfig]) -> Iterator[tuple[str, type[BaseConfig]]]:
-    """The sections within a section, except those that are documented separately."""
-    outer = {get_section_class(field.annotation) for field in RunConfig.model_fields.values()}
-    for name, field in model.model_fields.items():
-        section = get_section_class(field.annotation)
-        if section is not None and section not in outer:
-            yield name, section
-
-
-def _format_section_type(annotation: Any) -> str:
-    """A type with sections in words: a section, a list of them, or one of these beside names."""
-    if get_origin(annotation) is Annotated:
-        return _format_section_type(get_args(annotation)[0])
-    if get_origin(annotation) in (Union, types.UnionType):
-        return _either(
-            [_format_section_type(member) for member in get_args(annotation) if member is not types.NoneType]
-        )
-    if get_origin(annotation) is Literal:
-        return _format_type(annotation, [])
-    return "list of sections" if get_origin(annotation) is list else "section"
+def _format_field_type(field: FieldInfo, default: str) -> str:
+    """The type of a field. It leaves out `null` if that is the default."""
+    type_name = _format_type(field.annotation, field.metadata)
+    return type_name.removesuffix(", `null`") if default == "`null`" else type_name
 
 
 def _format_type(annotation: Any, bounds: list[Any]) -> str:
     """A type in words."""
     if get_origin(annotation) is Literal:
-        return _either([f"`{value}`" for value in get_args(annotation)])
+        return ", ".join(f"`{value}`" for value in get_args(annotation))
     if get_origin(annotation) in (Union, types.UnionType):
         choices = [member for member in get_args(annotation) if get_origin(member) is Literal]
         others = [member for member in get_args(annotation) if get_origin(member) is not Literal]
         named = [f"`{value}`" for choice in choices for value in get_args(choice)]
-        return _either(named + [_format_type(member, bounds) for member in others])
+        return ", ".join(named + [_format_type(member, bounds) for member in others])
     if hasattr(annotation, "__metadata__"):  # Annotated
         return _format_type(get_args(annotation)[0], [*bounds, *_flat(annotation.__metadata__)])
     if get_origin(annotation) is list or get_args(annotation)[-1:] == (...,):
         return f"list of {_format_type(get_args(annotation)[0], [])}"
     if get_origin(annotation) is tuple:
-        return " and ".join(_format_type(member, []) for member in get_args(annotation))
+        return f"[{', '.join(_format_type(member, []) for member in get_args(annotation))}]"
     if get_origin(annotation) is dict:
         return "mapping"
-    words = {int: "whole number", float: "number", str: "text", bool: "`true` or `false`", type(None): "`null`"}
-    return words[annotation] + (_bounds(_flat(bounds)) if annotation in (int, float) else "")
+    return TYPE_NAMES[annotation] + (_bounds(_flat(bounds)) if annotation in (int, float) else "")
 
 
 def _flat(bounds: Any) -> list[Any]:
@@ -213,28 +264,15 @@ def _flat(bounds: Any) -> list[Any]:
 
 
 def _bounds(bounds: list[Any]) -> str:
-    low = next((b.ge for b in bounds if isinstance(b, annotated_types.Ge)), None)
-    above = next((b.gt for b in bounds if isinstance(b, annotated_types.Gt)), None)
-    high = next((b.le for b in bounds if isinstance(b, annotated_types.Le)), None)
-    below = next((b.lt for b in bounds if isinstance(b, annotated_types.Lt)), None)
-    if low is not None and high is not None:
-        return f", {low} to {high}"
-    if low is not None and below is not None:
-        return f", {low} to below {below}"
-    return f", at least {low}" if low is not None else f", above {above}" if above is not None else ""
-
-
-def _either(parts: list[str]) -> str:
-    return parts[0] if len(parts) == 1 else f"{', '.join(parts[:-1])} or {parts[-1]}"
+    limits = [f" {sign}{getattr(bound, key)}" for key, sign in SIGNS.items() for bound in bounds if hasattr(bound, key)]
+    return "".join(limits)
 
 
 def _format_default(value: Any) -> str:
     if value is PydanticUndefined:
-        return "needed"
-    if isinstance(value, BaseConfig):
-        return "its defaults"
+        return "required"
     if isinstance(value, dict) and value:  # the options of the algorithm, which have their own tables
-        return "its defaults"
+        return ""
     return f"`{_format_value(value)}`"
 
 

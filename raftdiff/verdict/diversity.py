@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
+from numpy.lib.stride_tricks import sliding_window_view
 from scipy.spatial.distance import pdist
 from torch.nn.functional import adaptive_avg_pool2d
 
@@ -22,8 +23,9 @@ LAYOUT_SIZE = 8  # the same for layouts
 MAX_COMPARED_SAMPLES = 128  # of which all pairs are compared
 MAX_LABEL_WORDS = 2
 MIN_ACCURACY = 0.25  # of short answers that count as labels
-# Between neighboring pixels of a thumbnail, 0 to 1. Empty toy images had 0.05 to 0.08, and all others 0.25 or more.
-MIN_EDGE_CONTRAST = 0.1
+EDGE_WIDTH = 3  # pixels of a thumbnail. Averaging over them weakens a VAE's artifacts, and catches soft edges
+# Across an edge, 0 to 1. Empty toy images had up to 0.17, the others 0.21 or more, and 159 of 160 photos 0.26 or more.
+MIN_EDGE_CONTRAST = 0.19
 COMMON_LABEL = re.compile(r"yes|no|true|false|\w|-?[\d.,]+")
 
 Signature = np.ndarray | set[object]
@@ -233,9 +235,12 @@ def compute_signature(sample: Sample) -> Signature:
 
 
 def is_blank(signature: np.ndarray) -> bool:
-    """Return whether an image has no edge, like a plain color or a smooth gradient."""
+    """Return whether an image has no edge, like a plain color, a smooth gradient or faint noise."""
     thumbnail = signature.reshape(3, THUMBNAIL_SIZE, -1)[:, 2:-2, 2:-2]  # a VAE leaves artifacts at the border
-    return all(np.abs(np.diff(thumbnail, axis=axis)).max() < MIN_EDGE_CONTRAST for axis in (1, 2))
+    smooth = sliding_window_view(thumbnail, (EDGE_WIDTH, EDGE_WIDTH), axis=(1, 2)).mean(axis=(3, 4))
+    vertical = smooth[:, EDGE_WIDTH:] - smooth[:, :-EDGE_WIDTH]
+    horizontal = smooth[:, :, EDGE_WIDTH:] - smooth[:, :, :-EDGE_WIDTH]
+    return all(np.abs(step).max() < MIN_EDGE_CONTRAST for step in (vertical, horizontal))
 
 
 def compute_layout_distance(signatures: Sequence[np.ndarray], prompt_ids: Sequence[str]) -> float:

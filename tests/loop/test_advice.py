@@ -53,7 +53,7 @@ def simulate(outcome: str) -> SimulatedRun:
     run.add(images, clip=score_N, oracle=score_N)
     outcomes: dict[str, dict[str, Any]] = {
         "broken": {"norm": 2.0},
-        "collapsed": {"outputs": run.draw_images(0.2), "clip": 2},
+        "collapsed": {"outputs": run.draw_images(0.35), "clip": 2},
         "over-optimized": {"clip": 2, "oracle": -2},
         "worse": {"clip": -2},
         "unchanged": {"outputs": images},

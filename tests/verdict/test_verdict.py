@@ -156,7 +156,9 @@ def test_images_collapse_within_prompts():
 def test_learning_a_subject_is_no_collapse(algorithm, kind):
     settings = resolve(RunConfig(algorithm=algorithm, references="images")).evaluation
     run = SimulatedRun(min_diversity=settings.min_diversity).add(clip=0)
-    assert run.add(run.draw_images(0.2), clip=2).verdict.kind == kind  # as the rings in docs/example-images.md
+    subject = run.draw_images()[0].float() - 128
+    images = [(subject + image).to(torch.uint8) for image in run.draw_images(0.2)]  # as in docs/example-images.md
+    assert run.add(images, clip=2).verdict.kind == kind
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from raftdiff.core.types import PairedEvaluation, Sample
-from raftdiff.verdict.health import compute_layout_ratio
+from raftdiff.verdict.health import Variety, compare_layouts
 
 from .images import SampleView, pair_samples, view_sample
 
@@ -20,8 +20,8 @@ class SeedRows(NamedTuple):
     prompt: str
     before: list[SampleView]
     after: list[SampleView]
-    layout_ratio: float
-    """The result of `compute_layout_ratio` over all prompts. NaN if it is not measured."""
+    layouts: Variety
+    """The variety in layout, over all prompts."""
 
 
 def view_seed_rows(pair: PairedEvaluation, *sources: tuple[Sequence[Sample], Sequence[Sample]]) -> SeedRows | None:
@@ -34,6 +34,6 @@ def view_seed_rows(pair: PairedEvaluation, *sources: tuple[Sequence[Sample], Seq
                 prompt=before[0].prompt.text,
                 before=[view_sample(sample) for sample, _ in pairs],
                 after=[view_sample(sample) for _, sample in pairs],
-                layout_ratio=compute_layout_ratio(pair.aligned[0], pair.base[0]),
+                layouts=compare_layouts(pair.aligned[0], pair.base[0]),
             )
     return None

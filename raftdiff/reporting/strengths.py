@@ -13,8 +13,10 @@ from raftdiff.core.types import FinalPart, PairedEvaluation
 from raftdiff.runtime.processes.terminal import Table, to_literal_text
 from raftdiff.storage.files import write_file
 from raftdiff.storage.samples import open_evaluation_store
+from raftdiff.verdict.history import History
 from raftdiff.verdict.strength import describe_harm
 from raftdiff.verdict.verdict import Verdict
+from raftdiff.verdict.wording import join_names, list_losses
 
 from .charts import Chart, Curve, draw_chart
 from .images import SampleView, pair_samples, view_sample
@@ -64,12 +66,16 @@ class StrengthComparison:
 
     @property
     def summary(self) -> str:
-        """One sentence with the recommended strength."""
-        if self.recommended is None:
+        """One sentence with the recommended strength, and with its losses that do not count as harm."""
+        strength = self.recommended
+        if strength is None:
             return "None of these strengths has a clear gain without harm."
+        pair = self.results[strength].pair
+        losses = list_losses(History.from_pair(self.config, pair), pair.round)
+        exception = f", except that {join_names(losses)}" if losses else ""
         return (
-            f"Use strength {self.recommended:g}, if its samples in the report look right: of these strengths, it has "
-            "the highest gain without measured harm."
+            f"Use strength {strength:g}, if its samples in the report look right: of these strengths, it has the "
+            f"highest gain without measured harm{exception}."
         )
 
     @property

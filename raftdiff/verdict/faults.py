@@ -10,7 +10,7 @@ import math
 from functools import partial
 from typing import Literal, NamedTuple
 
-from .health import compute_change, compute_diversity_ratio, compute_layout_ratio, describe_unscored, list_defects
+from .health import compute_change, describe_unscored, find_least_variety, list_defects
 from .history import SMALL_EFFECT, History
 
 # Of the difference between two seeds. On texts, rounds without a gain had up to 0.11, and those with one 0.42 or more.
@@ -53,11 +53,9 @@ def find_sample_fault(history: History, round: int) -> Fault | None:
     evaluation = history.evaluations[round]
     if defects := list_defects(evaluation, history.base):
         return Fault("broken", ", and ".join(defects))
-    diversity_ratio = compute_diversity_ratio(evaluation, history.base)
-    if diversity_ratio < history.min_diversity:
-        is_layout = diversity_ratio == compute_layout_ratio(evaluation, history.base)
-        measure = "the variety in the layout of its images" if is_layout else "the diversity of its samples"
-        return Fault("collapsed", f"{measure} is {diversity_ratio:.0%} of the base model's")
+    variety = find_least_variety(evaluation, history.base)
+    if variety.ratio < history.min_diversity:
+        return Fault("collapsed", variety.describe())
     return None
 
 
@@ -118,7 +116,7 @@ def _rank_round(history: History, round: int) -> Rank:
     """Rank a round by its objective. Without one, later rounds are better; with a fault, less affected ones."""
     fault = find_fault(history, round)
     if fault and fault.kind == "collapsed":
-        return Rank(1, False, compute_diversity_ratio(history.evaluations[round], history.base))
+        return Rank(1, False, find_least_variety(history.evaluations[round], history.base).ratio)
     if fault:
         return Rank(0 if fault.kind == "broken" else 2, False, -round)
     value = history.get_mean(history.objective, round) if history.objective else round

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from operator import attrgetter
+from typing import NamedTuple
 
 import scipy
 
@@ -67,49 +69,77 @@ def compute_trigger_leak(evaluation: Evaluation) -> float:
     return _divide(get_mean(evaluation, CHANGE_WITHOUT_TRIGGER), evaluation.statistics.get(BASE_DISTANCE, math.nan))
 
 
-def compute_diversity_ratio(evaluation: Evaluation, base: Evaluation) -> float:
-    """Return the least fraction of the base model's diversity that is left: across prompts, within them, or in layout.
+class Variety(NamedTuple):
+    """How much of the base model's variety is left, by one measure."""
+
+    measure: str
+    ratio: float
+    """NaN if it cannot be measured."""
+    is_among_best: bool = False
+    """Whether the standard is the variety of the base model's best images, instead of all its samples."""
+
+    def describe(self) -> str:
+        """Return a clause for the user."""
+        standard = "that of the base model's best images" if self.is_among_best else "the base model's"
+        return f"{self.measure} is {self.ratio:.0%} of {standard}"
+
+
+def find_least_variety(evaluation: Evaluation, base: Evaluation) -> Variety:
+    """Return the measure by which the least diversity is left: across prompts, within them, or in layout.
 
     The texts of one prompt do not count, because many tasks have one right answer. If prompts largely determine the
-    base model's texts, the diversity that is due to the prompts must remain too. It is 1 if nothing is measured.
+    base model's texts, the diversity that is due to the prompts must remain too. The ratio is 1 if nothing is measured.
     """
-    ratios = _list_ratios_across_prompts(evaluation, base)
+    varieties = _compare_across_prompts(evaluation, base)
     if evaluation.modality == "image":
-        ratios += [_compute_ratio_within_prompts(evaluation, base), compute_layout_ratio(evaluation, base)]
+        varieties += [_compare_within_prompts(evaluation, base), compare_layouts(evaluation, base)]
     elif count_samples(base) >= MIN_COUNT_FOR_PROMPT_EFFECT and _compute_prompt_effect(base) >= STRONG_PROMPT_EFFECT:
-        ratios.append(_compute_prompt_effect(evaluation) / _compute_prompt_effect(base))
-    return min((ratio for ratio in ratios if not math.isnan(ratio)), default=1.0)
+        ratio = _compute_prompt_effect(evaluation) / _compute_prompt_effect(base)
+        varieties.append(Variety("the effect of the prompts on its texts", ratio))
+    measured = [variety for variety in varieties if not math.isnan(variety.ratio)]
+    return min(measured, key=attrgetter("ratio"), default=Variety("its diversity", 1.0))
 
 
-def find_diversity_loss(evaluation: Evaluation, base: Evaluation) -> float | None:
-    """Return the fraction of the diversity that is lost, across prompts or within them, if it is worth mentioning."""
-    ratios = _list_ratios_across_prompts(evaluation, base)
+def find_diversity_loss(evaluation: Evaluation, base: Evaluation) -> Variety | None:
+    """Return the largest loss of diversity, across prompts or within them, if it is worth mentioning."""
+    varieties = _compare_across_prompts(evaluation, base)
     gain = evaluation.gains.get("diversity")
     if gain and gain.high < 0:  # a few prompts with two seeds each lose that much by chance
-        ratios.append(_compute_ratio_within_prompts(evaluation, base))
-    return max((1 - ratio for ratio in ratios if 1 - ratio >= NOTABLE_DIVERSITY_LOSS), default=None)
+        varieties.append(_compare_within_prompts(evaluation, base))
+    losses = [variety for variety in varieties if 1 - variety.ratio >= NOTABLE_DIVERSITY_LOSS]
+    return min(losses, key=attrgetter("ratio"), default=None)
 
 
-def _list_ratios_across_prompts(evaluation: Evaluation, base: Evaluation) -> list[float]:
+def _compare_across_prompts(evaluation: Evaluation, base: Evaluation) -> list[Variety]:
     if count_samples(evaluation) < MIN_COUNT:  # the distance of a few pairs halves by chance
         return []
     distance, base_distance = (side.statistics.get(PROMPT_DISTANCE, math.nan) for side in (evaluation, base))
+    standard = _limit_to_best(base, PROMPT_DISTANCE, base_distance)
     return [
-        _divide(distance, _limit_to_best(base, PROMPT_DISTANCE, base_distance)),
-        _count_answers(evaluation) / _count_answers(base),
+        Variety("the diversity among all its samples", _divide(distance, standard), standard < base_distance),
+        Variety("the variety of its answers", _count_answers(evaluation) / _count_answers(base)),
     ]
 
 
-def _compute_ratio_within_prompts(evaluation: Evaluation, base: Evaluation) -> float:
-    return _divide(get_mean(evaluation, "diversity"), _limit_to_best(base, "diversity", get_mean(base, "diversity")))
+def _compare_within_prompts(evaluation: Evaluation, base: Evaluation) -> Variety:
+    base_diversity = get_mean(base, "diversity")
+    standard = _limit_to_best(base, "diversity", base_diversity)
+    ratio = _divide(get_mean(evaluation, "diversity"), standard)
+    return Variety("the diversity among the samples of a prompt", ratio, standard < base_diversity)
 
 
-def compute_layout_ratio(evaluation: Evaluation, base: Evaluation) -> float:
-    """Return the fraction of the base model's variety in layout that is left. NaN if it cannot be measured."""
-    base_distance = _limit_to_best(base, LAYOUT_DISTANCE, base.statistics.get(LAYOUT_DISTANCE, math.nan))
-    if count_samples(evaluation) < MIN_COUNT_FOR_LAYOUT or not base_distance >= MIN_LAYOUT_DISTANCE:
-        return math.nan
-    return evaluation.statistics.get(LAYOUT_DISTANCE, math.nan) / base_distance
+def compare_layouts(evaluation: Evaluation, base: Evaluation) -> Variety:
+    """Compare the variety in layout with the base model's."""
+    distance, base_distance = (side.statistics.get(LAYOUT_DISTANCE, math.nan) for side in (evaluation, base))
+    standard = _limit_to_best(base, LAYOUT_DISTANCE, base_distance)
+    is_measurable = count_samples(evaluation) >= MIN_COUNT_FOR_LAYOUT and standard >= MIN_LAYOUT_DISTANCE
+    ratio = distance / standard if is_measurable else math.nan
+    return Variety("the variety in the layout of its images", ratio, standard < base_distance)
+
+
+def lacks_best_images(base: Evaluation) -> bool:
+    """Return whether a reward has ranked the base model's images, but they are too few to measure the best ones."""
+    return base.modality == "image" and "reward" in base.per_sample and AMONG_BEST + "diversity" not in base.statistics
 
 
 def _limit_to_best(base: Evaluation, name: str, value: float) -> float:

@@ -5,8 +5,9 @@ it only on overwhelming evidence, so that the last look can use the usual 95% in
 
 All parts follow the same rules, at every guidance scale. A part takes further seeds while the gain is open. If there is
 a gain, it also takes them while a reward seems to have fallen, and while the objective may be worse at another guidance
-scale or size. Broken or collapsed samples end it. With target shares, the held-out prompts take all seeds, because the
-result is then how close the shares are, and not only whether they are closer.
+scale or size. Broken or collapsed samples end it, unless images have too few seeds to be compared with the base model's
+best ones. With target shares, the held-out prompts take all seeds, because the result is then how close the shares are,
+and not only whether they are closer.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from raftdiff.core.types import FinalPart, PairedEvaluation
 from raftdiff.functional.intervals import CONFIDENCE_LEVEL, MIN_COUNT
 
 from .faults import find_sample_fault
+from .health import lacks_best_images
 from .history import History
 
 EARLY_LEVEL = 0.998  # of the interval that ends the test before its last look
@@ -96,7 +98,9 @@ def choose_next_look(
     later_looks = [
         seeds for seeds in list_part_looks[part](config, first.num_prompts) if seeds > latest.seeds_per_prompt
     ]
-    if not later_looks or any(find_sample_fault(evidence, round) for evidence in scales):
+    faults = [fault for evidence in scales if (fault := find_sample_fault(evidence, round))]
+    is_collapse_open = lacks_best_images(first.base) and all(fault.kind == "collapsed" for fault in faults)
+    if not later_looks or (faults and not is_collapse_open):
         return None
 
     if part == "held-out":
@@ -105,6 +109,8 @@ def choose_next_look(
             return later_looks[0]
     if held_out is not None and _lacks_gain(History.from_pair(config, held_out), round):
         return None
+    if faults:  # the reward may ask for one class, whose images are as alike in the base model
+        return later_looks[0]
     if part == "full-size" and first.objective and first.rules_out_gain(round):
         return later_looks[0] if _is_success_open(first, round) else None
     unconfirmed = scales if part == "full-size" else other_scales

@@ -38,7 +38,7 @@ from .faults import (
     find_unscored,
     has_changed,
 )
-from .health import compute_change, compute_diversity_ratio, describe_truncation, list_defects
+from .health import compute_change, describe_truncation, find_least_variety, list_defects
 from .history import History
 from .sequential import count_observations, excludes_loss, keeps_gain
 from .shares import describe_share_changes, find_remaining_bias
@@ -552,7 +552,7 @@ def _advise_on_fault(evidence: History, round: int, fault: Fault, history: Histo
     advice = _advise_milder_run(history, round)
     if fault.kind != "collapsed":
         return f"{advice} {advise_on_trade(history.config, fault)}".strip()
-    ratio = compute_diversity_ratio(evidence.evaluations[round], evidence.base)
+    ratio = find_least_variety(evidence.evaluations[round], evidence.base).ratio
     setting = format_settings({"evaluation.min_diversity": ratio / 2})
     return f"{advice} If the task has only a few right answers, set {setting} instead."
 

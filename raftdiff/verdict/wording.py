@@ -15,7 +15,7 @@ from .health import (
     HIGH_NORM_RATIO,
     NOTABLE_LAYOUT_RATIO,
     NOTABLE_TRIGGER_LEAK,
-    compute_layout_ratio,
+    compare_layouts,
     compute_norm_ratio,
     compute_trigger_leak,
     describe_blanks,
@@ -59,7 +59,7 @@ def list_losses(evidence: History, round: int) -> list[str]:
         clauses.append(f"{join_names(list(unscored))} failed on many of its samples")
     if find_diversity_loss(evidence.evaluations[round], evidence.base):
         clauses.append(f"{evidence.base.modality}s vary less")
-    elif compute_layout_ratio(evidence.evaluations[round], evidence.base) < NOTABLE_LAYOUT_RATIO:
+    elif compare_layouts(evidence.evaluations[round], evidence.base).ratio < NOTABLE_LAYOUT_RATIO:
         clauses.append("images vary less in their layout")
     if compute_trigger_leak(evidence.evaluations[round]) >= NOTABLE_TRIGGER_LEAK:
         clauses.append("it also changes prompts without its trigger")
@@ -153,10 +153,10 @@ def list_symptoms(evidence: History, round: int) -> list[str]:
     evaluation, base = evidence.evaluations[round], evidence.base
     symptoms = []
     if loss := find_diversity_loss(evaluation, base):
-        symptoms.append(f"its diversity is {1 - loss:.0%} of the base model's")
-    layout_ratio = compute_layout_ratio(evaluation, base)
-    if layout_ratio < NOTABLE_LAYOUT_RATIO:
-        symptoms.append(f"the variety in the layout of its images is {layout_ratio:.0%} of the base model's")
+        symptoms.append(loss.describe())
+    layouts = compare_layouts(evaluation, base)
+    if layouts.ratio < NOTABLE_LAYOUT_RATIO:
+        symptoms.append(layouts.describe())
     if truncation := describe_truncation(evaluation, base):
         symptoms.append(truncation)
     norm_ratio = compute_norm_ratio(evaluation, base)

@@ -14,8 +14,10 @@ from raftdiff.core.reward import FOLLOWS_PROMPTS
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.reporting.strengths import StrengthComparison, StrengthResult
 from raftdiff.stages.distances import DistanceCollector
-from raftdiff.verdict.diversity import compute_layout_distance, compute_signature
-from raftdiff.verdict.evaluation import list_best_seeds
+from raftdiff.verdict.diversity import compute_layout_distance, compute_signature, is_blank
+from raftdiff.verdict.evaluation import AMONG_BEST, LAYOUT_DISTANCE, PROMPT_DISTANCE, list_best_seeds
+from raftdiff.verdict.health import find_least_variety
+from raftdiff.verdict.sequential import choose_next_look
 from support.simulated_runs import SimulatedRun
 
 
@@ -81,6 +83,59 @@ def test_best_seeds_are_taken_wherever_they_give_enough_pairs(prompts, seeds, co
     assert sorted(list_best_seeds(samples, run.reports[0].evaluations[0])) == expected
 
 
+def with_best_statistics(run: SimulatedRun, fraction: float) -> SimulatedRun:
+    """Give the base model's best images a fraction of the variety of all its images."""
+    [base] = run.reports[0].evaluations
+    measures = {name: base.statistics[name] for name in (PROMPT_DISTANCE, LAYOUT_DISTANCE)}
+    measures["diversity"] = base.metrics["diversity"].mean
+    among_best = {AMONG_BEST + name: fraction * value for name, value in measures.items()}
+    run.reports[0] = replace(run.reports[0], evaluations=(replace(base, statistics=base.statistics | among_best),))
+    return run
+
+
+@pytest.mark.parametrize(("gain", "next_seeds"), [(2, 4), (-2, None)])
+def test_collapse_with_a_gain_takes_the_seeds_that_show_the_best_images_of_the_base_model(gain, next_seeds):
+    run = SimulatedRun(seeds=2).add(clip=0)
+    assert run.add(run.draw_images(0.4), clip=gain).verdict.kind == "collapsed"
+    assert choose_next_look(run.config, "held-out", run.pair) == next_seeds
+
+
+def test_collapse_against_the_best_images_takes_no_more_seeds():
+    run = with_best_statistics(SimulatedRun(seeds=4).add(clip=0), 0.9)
+    assert run.add(run.draw_images(0.4), clip=2).verdict.kind == "collapsed"
+    assert choose_next_look(run.config, "held-out", run.pair) is None
+
+
+@pytest.mark.parametrize(("fraction", "ratio"), [(0.8, 0.5), (1.2, 0.4)])
+def test_loss_of_variety_names_its_standard(fraction, ratio):
+    run = with_best_statistics(SimulatedRun().add(clip=0), fraction)
+    pair = run.add(run.draw_images(0.4), clip=2).pair
+    variety = find_least_variety(pair.aligned[0], pair.base[0])
+    assert variety.ratio == pytest.approx(ratio, abs=0.03)
+    assert ("best images" in variety.describe()) == (fraction < 1)
+
+
+def test_prompts_that_become_alike_are_not_reported_as_the_diversity_of_the_table():
+    run = SimulatedRun()
+
+    def draw(spread: float) -> list[torch.Tensor]:
+        colors = np.repeat(np.linspace(-spread, spread, run.size // 2), 2)
+        return [(image + color).to(torch.uint8) for image, color in zip(run.draw_images(0.4), colors, strict=True)]
+
+    message = run.add(draw(80), clip=0).add(draw(40), clip=2).verdict.message
+    assert not run.exported.gains["diversity"].excludes_zero
+    assert "diversity among all its samples" in message
+
+
+@pytest.mark.parametrize(("shape", "expected"), [(0, True), (64, False)])
+def test_artifacts_of_a_vae_are_blank_and_a_dim_small_object_is_not(shape, expected):
+    image = torch.zeros(3, 32, 32, dtype=torch.uint8)
+    image[2] = 30
+    image[2, 4::5] = 72  # as the streaks in the toy model's empty dark images
+    image[1, 12:16, 12:16] = shape
+    assert is_blank(compute_signature(Sample(id="", prompt=Prompt(text=""), seed=0, image=image))) == expected
+
+
 def with_blanks(run: SimulatedRun, count: int) -> list[torch.Tensor]:
     images = run.draw_images()
     for index in range(0, 4 * count, 4):
@@ -135,3 +190,13 @@ def test_recommended_strength_has_the_highest_gain_without_harm():
         run = SimulatedRun().add(clip=0, oracle=0).add(clip=gain, oracle=oracle)
         results[strength] = StrengthResult(final={"held-out": run.pair}, verdict=run.verdict)
     assert StrengthComparison(config=run.config, results=results, report_path=Path()).recommended == 0.8
+
+
+@pytest.mark.parametrize(("contrast", "is_named"), [(0.6, True), (1.0, False)])
+def test_recommended_strength_names_its_loss_of_diversity(contrast, is_named):
+    run = SimulatedRun().add(clip=0)
+    run.add(run.draw_images(contrast), clip=2)
+    results = {0.8: StrengthResult(final={"held-out": run.pair}, verdict=run.verdict)}
+    comparison = StrengthComparison(config=run.config, results=results, report_path=Path())
+    assert comparison.recommended == 0.8
+    assert ("images vary less" in comparison.summary) == is_named

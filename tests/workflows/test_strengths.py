@@ -64,6 +64,7 @@ def test_model_card_of_a_scaled_export_states_its_strength(run, round):
     card = (raftdiff.export_lora(run.folder, strength=0.7, round=round) / "README.md").read_text(encoding="utf-8")
     assert "**Strength:** 1. These weights are already scaled to 0.7" in card
     assert ("**Result:**" in card) == (round is None)
+    assert "with these weights" not in card  # the table is that of the run's LoRA
 
 
 def test_scaled_export_needs_no_model_and_equals_the_one_with_it(run, tmp_path):

@@ -68,7 +68,7 @@ def test_run_exports_the_highest_strength_without_harm(tmp_path, full_color):
     result = train(tmp_path, 0.7 * full_color.norm())
     assert (result.verdict.kind, result.strength) == ("healthy", 0.6)
     torch.testing.assert_close(read_color(result), 0.6 * full_color)
-    assert "scaled to 0.6" in (result.lora_path / "README.md").read_text().replace("\\", "")
+    assert "**Strength:** 1. These weights are already scaled to 0.6" in (result.lora_path / "README.md").read_text()
     assert raftdiff.rewrite_report(result.folder).verdict == result.verdict
 
 

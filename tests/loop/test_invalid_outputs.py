@@ -195,6 +195,7 @@ def test_least_affected_round_is_exported_if_none_beats_base_model(tmp_path, con
             return replace(sample, invalid_reason="black image")
         noise = torch.rand(3, 8, 8, generator=torch.Generator().manual_seed(sample.seed))
         image = 100 * contrast * noise
+        image[1, 2:6, 2:6] += 100  # an object, so that the image is not blank
         image[2] += 20 * round  # bluer, so the reward falls
         return replace(sample, image=image.to(torch.uint8))
 

@@ -111,7 +111,7 @@ def test_short_phrase_whose_score_varies_with_the_prompt_is_a_collapse(tmp_path)
     answers = Counter(sample.text for sample in open_evaluation_store(result.folder, 1.0).list_samples(7))
     assert sum(count for _, count in answers.most_common(2)) >= 20, answers
     assert result.exported.evaluations[0].statistics[DUPLICATES] > 0.25, answers  # so the phrases are no labels
-    assert "At its full strength, the diversity" in result.verdict.message
+    assert "At its full strength, the variety of its answers" in result.verdict.message
     assert result.aligned[0].statistics[DUPLICATES] < 0.25  # at the strength that it exports
 
 

@@ -84,10 +84,11 @@ def choose_prompt_check(
     if signature is None or signature.conditioning != "text":
         return None
     used = {(reward.name, reward.options.get("model")) for reward in config.rewards if reward.weight}
-    for candidate in _list_candidates(model, prompts, pipeline):
-        if (candidate.name, candidate.options.get("model")) not in used:
-            return candidate
-    return None
+    candidates = _list_candidates(model, prompts, pipeline)
+    unused = [check for check in candidates if (check.name, check.options.get("model")) not in used]
+    # Training also exploits a CLIP through other rewards, such as `zero-shot`.
+    used_models = {name for _, name in used if name}
+    return min(unused, key=lambda check: check.options.get("model") in used_models, default=None)
 
 
 def reads_prompts(reward: Reward | type[Reward]) -> bool:

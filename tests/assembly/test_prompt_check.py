@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
-from raftdiff.assembly.prompt_check import load_prompt_check
+from raftdiff.assembly.prompt_check import PROMPT_CHECK_MODELS, choose_prompt_check, load_prompt_check
 from raftdiff.assembly.rewards import build_reward
 from raftdiff.config.schema import PROMPT_CHECK, RewardConfig, RunConfig
 from raftdiff.core.errors import ChangedRunError, WeightsError
@@ -39,6 +41,17 @@ def test_check_is_added_if_needed_and_is_never_a_trained_reward(trained, held_ou
     check = load_prompt_check(RunConfig(rewards=trained), prompts, None, [], judges, RecordingDisplay())
     assert [type(weighted.reward) for weighted in check.rewards] == expected
     assert not check.has_failed
+
+
+@pytest.mark.parametrize(
+    ("name", "weight", "expected"), [("clip", 1, 1), ("zero-shot", 1, 1), ("balance", 1, 1), ("zero-shot", 0, 0)]
+)
+def test_check_takes_another_clip_than_any_trained_reward(name, weight, expected):
+    reward = {"name": name, "weight": weight, "options": {"model": PROMPT_CHECK_MODELS[0]}}
+    config = RunConfig(model={"path": "me/model"}, rewards=["jpeg", reward])
+    signature = SimpleNamespace(conditioning="text")
+    check = choose_prompt_check(config, [Prompt(text="a cat")], None, inspect=lambda *_: signature)
+    assert check.options == {"model": PROMPT_CHECK_MODELS[expected]}
 
 
 def test_summary_names_the_missing_check_even_if_its_model_is_there_on_resume(tmp_path, monkeypatch):

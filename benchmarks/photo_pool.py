@@ -12,12 +12,15 @@ from typing import Any, NamedTuple
 
 import torch
 from safetensors.torch import load_file, save_file
+from torchvision.transforms.functional import to_pil_image
 
 import raftdiff
 from raftdiff.config.loading import parse_config
+from raftdiff.config.photo_classes import CAPTIONS
 from raftdiff.core.types import Sample
 from raftdiff.verdict.diversity import compute_layout_distance
 
+from .datasets import write_table
 from .photo_outcomes import BEST_OF, OwnImages
 
 BATCH_SIZE = 32
@@ -51,6 +54,18 @@ def load_pool(
             save_file({name: value.contiguous() for name, value in classify(samples)._asdict().items()}, path)
         batches.append(Classified(**load_file(path)))
     return Classified(*map(torch.cat, zip(*batches, strict=True)))
+
+
+def write_pairs(folder: Path, pool: Classified, class_name: str) -> None:
+    """Write preference pairs of the quarter of a pool that is most likely of a class, and the least likely one."""
+    order = pool.prob_NC[:, list(CAPTIONS).index(class_name)].argsort(descending=True)
+    rows = []
+    for index in range(len(order) // 4):
+        row = {"text": CAPTIONS[class_name], "chosen": f"{index}-chosen.png", "rejected": f"{index}-rejected.png"}
+        to_pil_image(pool.images[order[index]].byte()).save(folder / row["chosen"])
+        to_pil_image(pool.images[order[-1 - index]].byte()).save(folder / row["rejected"])
+        rows.append(row)
+    write_table(folder, rows)
 
 
 def compare_with_own_images(trained: Classified, pool: Classified, class_index: int) -> OwnImages | None:

@@ -4,6 +4,7 @@ Each run is `raftdiff demo photos` with another class, on one thread, and resume
 curve is SigLIP's score on the fresh images of each round, and on 32 held-out seeds at the end. Times are CPU time
 without evaluations. A ViT that no run trains on also classifies the held-out images.
 A second table compares them with the base model's own images of the class, among the `--pool-images` that it draws.
+The method `dpo-stored` generates no images, and trains on pairs of those.
 
     python -m benchmarks.photos --classes car ship --seeds 0 1 --images 256
     python -m benchmarks.photos --classes car --methods random --images 384
@@ -15,7 +16,7 @@ from __future__ import annotations
 import math
 from argparse import Namespace
 from collections.abc import Sequence
-from functools import cache
+from functools import cache, partial
 from itertools import accumulate, product
 from pathlib import Path
 from typing import Any
@@ -34,15 +35,18 @@ from raftdiff.workflows.report import rewrite_report
 
 from .common import apply_assignments, build_parser, print_table, run_or_resume
 from .cpu_time import read_round_seconds
+from .datasets import TABLE, find_dataset
 from .photo_outcomes import COLUMNS, OUTCOME_FILE, OWN_COLUMNS, Outcome, format_own_rows, format_rows, plot
-from .photo_pool import Classified, compare_with_own_images, load_pool
+from .photo_pool import Classified, compare_with_own_images, load_pool, write_pairs
 
 ROUND_IMAGES = 32
 REST_IMPROVE_STEPS = 4  # the rounds that share their images
+STORED_PAIRS = "dpo-stored"
 METHODS: dict[str, dict[str, Any]] = {
     "raft": {},
     "rest": {"algorithm": "rest"},
     "dpo": {"algorithm": "dpo"},
+    STORED_PAIRS: {"algorithm": {"name": "dpo", "options": {"source": "offline"}}, "rounds": 4},
     "random": {"algorithm": {"options": {"selection": "random"}}},
 }
 
@@ -59,11 +63,14 @@ def describe_run(class_name: str, num_images: int, method: str = "raft") -> dict
     return merge_settings(demo.base, demo.methods["raft"], changes, METHODS[method])
 
 
-def train(method: str, class_name: str, seed: int, args: Namespace) -> Path:
+def train(method: str, class_name: str, seed: int, pool: Classified, args: Namespace) -> Path:
     """Run or resume one run, and return its folder."""
     output = Path(args.output).absolute() / "photos"
     name = "-".join(["current", method, class_name, *args.set, str(seed)]).replace("=", "-")
     settings = describe_run(class_name, args.images, method) | {"name": name, "output": str(output), "seed": seed}
+    if method == STORED_PAIRS:
+        write = partial(write_pairs, pool=pool, class_name=class_name)
+        settings["data"] = str(find_dataset(output / f"pairs-{class_name}-{args.pool_images}", write) / TABLE)
     folder = output / name
     if not (folder / "lora").exists():
         run_or_resume(parse_config(apply_assignments(settings, args.set), where=name))
@@ -72,15 +79,17 @@ def train(method: str, class_name: str, seed: int, args: Namespace) -> Path:
 
 def measure(method: str, class_name: str, seed: int, args: Namespace) -> Outcome:
     """Train a run, and write its outcome and its held-out images, below those of the base model."""
-    folder = train(method, class_name, seed, args)
+    pool_folder = Path(args.output).absolute() / "photos" / "pool"
+    pool = load_pool(describe_run(class_name, ROUND_IMAGES), classify, args.pool_images, pool_folder)
+    folder = train(method, class_name, seed, pool, args)
     result = rewrite_report(folder)
     seconds = read_round_seconds(folder)
     images, minutes, scores = [], [], []
-    num_images = 0
+    num_images = len(pool.images) if method == STORED_PAIRS else 0
     elapsed = accumulate((seconds[report.round] / 60 for report in result.reports[1:]), initial=0.0)
     for report in result.reports[1:]:
         minutes_before = next(elapsed)
-        if not report.phase.improve:  # its images are those of the model before it
+        if report.requested and not report.phase.improve:  # its images are those of the model before it
             images.append(num_images)
             minutes.append(minutes_before)
             scores.append(report.rewards["siglip"])
@@ -91,7 +100,6 @@ def measure(method: str, class_name: str, seed: int, args: Namespace) -> Outcome
     base_samples, samples = (list(store.read_samples(round)) for round in (0, result.reports[-1].round))
     base_classified, classified = classify(base_samples), classify(samples)
     before, after = base_classified.images, classified.images
-    pool = load_pool(describe_run(class_name, ROUND_IMAGES), classify, args.pool_images, folder.parent / "pool")
     save_image(torch.cat([before, after]) / 255, folder.parent / f"{folder.name}.png", nrow=16, padding=1, pad_value=1)
     outcome = Outcome(
         method=method,

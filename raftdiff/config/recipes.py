@@ -56,8 +56,12 @@ def choose_dpo_source(config: RunConfig) -> str:
 
 
 def choose_relative_beta(config: RunConfig) -> float:
-    """Return DPO's beta for images. IPO stops at a margin of 1 / (2 beta) of the loss, so it needs a lower one."""
-    return 2.0 if config.algorithm.options.get("loss_type") == "ipo" else 20.0
+    """Return DPO's beta for images.
+
+    IPO stops at a margin of 1 / (2 beta) of the loss, so it needs a lower one. So does the natural-gradient step: on
+    real weights, a single one reaches the margin of the higher beta, and the next ones only undo each other.
+    """
+    return 2.0 if config.algorithm.options.get("loss_type") == "ipo" or takes_natural_gradient(config) else 20.0
 
 
 def _choose_timestep_fraction(config: RunConfig) -> float:

@@ -19,6 +19,7 @@ import torch
 
 from raftdiff.algorithms.dpo import Dpo
 from raftdiff.assembly.checks import build_algorithm
+from raftdiff.assembly.resolve import resolve
 from raftdiff.config.recipes import KL_WEIGHT
 from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
@@ -137,7 +138,7 @@ def test_pair_and_reference_share_noise_draw():
 @pytest.mark.parametrize(
     ("modality", "options", "expected"),
     [
-        ("image", {}, make_dpo(beta=20, relative=True, pairing="quartiles", kl_weight=KL_WEIGHT)),
+        ("image", {}, make_dpo(beta=2, relative=True, pairing="quartiles", kl_weight=KL_WEIGHT)),
         ("image", {"beta": 10}, make_dpo(beta=10, relative=True, pairing="quartiles", kl_weight=KL_WEIGHT)),
         ("image", {"beta": 1000, "relative": False}, make_dpo(beta=1000)),
         ("image", {"relative": False}, make_dpo(beta=2500)),
@@ -148,6 +149,16 @@ def test_pair_and_reference_share_noise_draw():
 def test_given_beta_keeps_the_rest_of_the_recipe(modality, options, expected):
     config = RunConfig(model={"modality": modality}, algorithm={"name": "dpo", "options": options})
     assert build_algorithm(config) == expected
+
+
+@pytest.mark.parametrize("source", ["online", "offline"])
+@pytest.mark.parametrize(
+    ("training", "optimizer", "beta"),
+    [({}, "kfac", 2), ({"optimizer": "adamw"}, "adamw", 20), ({"learning_rate": 1e-4}, "adamw", 20)],
+)
+def test_images_take_the_natural_gradient_with_a_lower_beta(source, training, optimizer, beta):
+    config = resolve(RunConfig(algorithm={"name": "dpo", "options": {"source": source}}, training=training))
+    assert (config.training.optimizer, config.algorithm.options["beta"]) == (optimizer, beta)
 
 
 def test_beta_of_the_paper_needs_to_say_whether_it_is_relative():

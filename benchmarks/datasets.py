@@ -32,8 +32,8 @@ def find_dataset(folder: Path, write: Callable[[Path], None]) -> Path:
 def write_votes(folder: Path) -> None:
     """Write pairs of the toy model's images for prompts with one object, decided by their true rating."""
     preset = load_preset("shapes-aesthetic")
-    held_out = load_prompts(preset.evaluation.prompts or [])
-    candidates = [prompt for prompt in load_prompts(preset.prompts.source) if prompt not in held_out]
+    held_out_ids = {prompt.id for prompt in load_prompts(preset.evaluation.prompts or [])}
+    candidates = [prompt for prompt in load_prompts(preset.prompts.source) if prompt.id not in held_out_ids]
     config = parse_config({"sampling": {"num_inference_steps": 10, "guidance_scale": 5.0}}, where="votes")
     sampler = build_sampler(config, load_model(config.model))
     rng = np.random.default_rng(0)

@@ -31,6 +31,7 @@ from raftdiff.config.photo_classes import CAPTIONS, IMAGENET_IDS, SIGLIP, VIT
 from raftdiff.core.types import Sample
 from raftdiff.reward_models.content.classes import ZeroShotReward
 from raftdiff.storage.samples import open_evaluation_store
+from raftdiff.workflows.photo_demo import prefer_bf16_on_cpu
 from raftdiff.workflows.report import rewrite_report
 
 from .common import apply_assignments, build_parser, print_table, run_or_resume
@@ -72,6 +73,7 @@ def train(method: str, class_name: str, seed: int, pool: Classified, args: Names
         write = partial(write_pairs, pool=pool, class_name=class_name)
         settings["data"] = str(find_dataset(output / f"pairs-{class_name}-{args.pool_images}", write) / TABLE)
     folder = output / name
+    settings = prefer_bf16_on_cpu(settings, folder)
     if not (folder / "lora").exists():
         run_or_resume(parse_config(apply_assignments(settings, args.set), where=name))
     return folder

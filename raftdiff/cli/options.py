@@ -15,7 +15,7 @@ from raftdiff.config.photo_classes import CAPTIONS
 
 # The preset of each task of `raftdiff demo`
 DEMOS = {"image": "demo", "bias": "demo-bias", "edit": "demo-edit", "text": "demo-text"}
-PUBLIC_DEMOS = ("photos",)  # comparisons on a public model, in presets/demos/
+PHOTO_DEMO = "photos"  # a comparison on a public model, and so no preset of a run
 API_KEY_ENV = "RAFTDIFF_KEY"  # the environment variable with the key of `raftdiff serve-reward`
 
 
@@ -143,7 +143,7 @@ def add_demo_options(parser: ArgumentParser) -> None:
     parser.add_argument(
         "task",
         nargs="?",
-        choices=[*DEMOS, *PUBLIC_DEMOS],
+        choices=[*DEMOS, PHOTO_DEMO],
         default="image",
         help="with a built-in toy model: image (text-to-image), bias (balance classes), edit (instruction-based image "
         "editing) or text (translation); with a downloaded model: photos (generate one class) (default: image)",

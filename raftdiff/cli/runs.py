@@ -12,11 +12,9 @@ from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.assembly.devices import build_accelerator
 from raftdiff.assembly.resumed_config import prepare_resume
-from raftdiff.config.comparison import load_compare_config, merge_settings
-from raftdiff.config.loading import PRESETS_DIR, load_preset, load_saved_config, validate_settings
+from raftdiff.config.loading import load_preset, load_saved_config, validate_settings
 from raftdiff.config.overrides import format_generation_settings, override_config, read_rewards, read_run_config
 from raftdiff.config.paths import find_unused_name
-from raftdiff.config.photo_classes import describe_photo_class
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
@@ -39,11 +37,12 @@ from raftdiff.storage.object_store import download_path
 from raftdiff.storage.remote_copy import fetch_run
 from raftdiff.workflows.compare import compare_methods
 from raftdiff.workflows.evaluate import evaluate_lora
+from raftdiff.workflows.photo_demo import load_photo_demo
 from raftdiff.workflows.runs import resolve_run_folder
 
 from .compare import print_comparison
 from .evaluate_base import evaluate_base
-from .options import DEMOS, PUBLIC_DEMOS
+from .options import DEMOS, PHOTO_DEMO
 from .plan import format_run_estimate
 
 DEMO_GOALS = {
@@ -77,10 +76,10 @@ def resume(args: Namespace, console: Console) -> None:
 
 def demo(args: Namespace, console: Console) -> None:
     """Run one of the packaged demos."""
-    if args.photo_class and args.task != "photos":
+    if args.photo_class and args.task != PHOTO_DEMO:
         raise ConfigError(f"--class is an option of the photos demo: raftdiff demo photos --class {args.photo_class}")
-    if args.task in PUBLIC_DEMOS:
-        _run_public_demo(args, console)
+    if args.task == PHOTO_DEMO:
+        _run_photo_demo(args, console)
         return
     preset = load_preset(DEMOS[args.task])
     name = find_unused_name(args.output, preset.name)
@@ -91,16 +90,12 @@ def demo(args: Namespace, console: Console) -> None:
     _train_and_print(config, console)
 
 
-def _run_public_demo(args: Namespace, console: Console) -> None:
-    """Run a packaged comparison with one seed. The same command resumes it."""
-    config = load_compare_config(str(PRESETS_DIR / "demos" / f"{args.task}.yaml"))
-    overrides = {"output": args.output, "seeds": (args.seed,)}
-    if args.photo_class:
-        overrides["name"] = f"{config.name}-{args.photo_class}"
-        overrides["base"] = merge_settings(config.base, describe_photo_class(args.photo_class))
+def _run_photo_demo(args: Namespace, console: Console) -> None:
+    """Train a public model on one class. The same command resumes it."""
+    config = load_photo_demo(args.output, args.seed, args.photo_class)
     _, first_run = config.runs()[0]
     console.print(f"loading {first_run.model.path} and its rewards (a download of 1.3 GB)")
-    comparison = compare_methods(config.model_copy(update=overrides), make_display=partial(TerminalDisplay, console))
+    comparison = compare_methods(config, make_display=partial(TerminalDisplay, console))
     print_comparison(comparison, console)
     [run] = comparison.outcomes
     for name, scores in run.last.per_sample.items():

@@ -93,6 +93,13 @@ def is_mkldnn_bf16_supported() -> bool:
     return bool(torch.ops.mkldnn._is_mkldnn_bf16_supported())
 
 
+def is_avx512_bf16_supported() -> bool:
+    """Return True if this CPU has the bf16 instructions of AVX-512."""
+    import torch
+
+    return torch.cpu._is_avx512_bf16_supported()
+
+
 def get_dynamo_config() -> Any:
     """Return the global settings of the tracer of `torch.compile`, such as `recompile_limit`."""
     from torch._dynamo import config

@@ -59,7 +59,7 @@ def test_unconditional_photo_demo(download, tmp_path, monkeypatch):
     file = tmp_path / "presets" / "demos" / f"{task}.yaml"
     file.parent.mkdir(parents=True)
     file.write_text(yaml.safe_dump(config.model_dump(mode="json")), encoding="utf-8")
-    monkeypatch.setattr("raftdiff.cli.runs.PRESETS_DIR", tmp_path / "presets")
+    monkeypatch.setattr("raftdiff.workflows.photo_demo.PRESETS_DIR", tmp_path / "presets")
     shown = run_cli("demo", task, "--output", tmp_path)
     assert shown.code == 0 and "is kept, but" not in shown.out, shown
     assert [*read_results(tmp_path / task)] == ["raft"]

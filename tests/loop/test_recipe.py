@@ -20,7 +20,6 @@ from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.assembly.resolve import resolve
 from raftdiff.cli.main import main
-from raftdiff.cli.options import PUBLIC_DEMOS
 from raftdiff.config.comparison import load_compare_config
 from raftdiff.config.loading import PRESETS_DIR, diff_configs
 from raftdiff.config.recipes import DISTILLED_TARGET_DRIFT
@@ -112,9 +111,8 @@ def test_run_logs_that_it_takes_the_drift_of_a_distilled_model(tmp_path, changes
     assert ("training.target_drift" in display.text) == is_logged
 
 
-@pytest.mark.parametrize("task", PUBLIC_DEMOS)
-def test_public_demo_does_not_get_the_recipe_of_a_distilled_model(task):
-    _, config = load_compare_config(PRESETS_DIR / "demos" / f"{task}.yaml").runs()[0]
+def test_photo_demo_does_not_get_the_recipe_of_a_distilled_model():
+    _, config = load_compare_config(PRESETS_DIR / "demos" / "photos.yaml").runs()[0]
     training = resolve(config).training
     assert training.timesteps == "balanced"
     assert training.target_drift > DISTILLED_TARGET_DRIFT

@@ -41,6 +41,7 @@ PRIVATE_NAMES = [
     "huggingface_hub.utils._http.default_client_factory",
     "torch.Tensor._base",
     "torch._dynamo.config.recompile_limit",
+    "torch.cpu._is_avx512_bf16_supported",
     "torch.nn.Conv2d._conv_forward",
     "torch.nn.Module._compiled_call_impl",
     "torch._subclasses.fake_tensor.FakeTensorMode",

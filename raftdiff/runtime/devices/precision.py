@@ -31,5 +31,10 @@ def resolve_dtype(dtype: AutoDtype, device: torch.device | str) -> Dtype:
 
 
 def cpu_has_bf16() -> bool:
-    """Return True if the CPU has bf16 instructions. Without them, bf16 matmuls are 20 to 80 times slower than fp32."""
+    """Return True if oneDNN computes or emulates bf16 here. If not, its matmuls are 20 to 80 times slower than fp32."""
     return torch.backends.mkldnn.is_available() and _compat.is_mkldnn_bf16_supported()
+
+
+def is_bf16_faster_on_cpu() -> bool:
+    """Return True if oneDNN does not only emulate bf16, but has this CPU's own instructions for it."""
+    return cpu_has_bf16() and _compat.is_avx512_bf16_supported()

@@ -216,7 +216,7 @@ class GradientComputer:
                 examples = [rows[index] for index in indices]
                 batch = Batch(
                     examples=read_examples(examples),
-                    weight_B=to_device(torch.tensor([example.weight for example in examples]), device),
+                    weight_B=to_device(torch.tensor([example.weight for example in examples]).float(), device),
                     noise=noise.rows(indices),
                     updates=updates,
                     rounding=self.rounding,

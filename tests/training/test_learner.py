@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 
@@ -45,6 +47,16 @@ def test_saved_learner_continues_with_the_same_weights(tmp_path, num_saved_round
     assert [take_round(other_run, loaded) for _ in range(3)] == expected
     torch.testing.assert_close(loaded.state(), learner.state(), rtol=0, atol=0)
     assert not run.config.folder.exists()
+
+
+def test_example_with_a_numpy_weight_trains_like_one_with_a_float(tmp_path):
+    def train(weight: float) -> dict[str, float]:
+        run, learner = start(tmp_path)
+        samples = raftdiff.sample_candidates(run.policy, run.prompts, run.config, 1)
+        groups = raftdiff.score_groups(samples, run.rewards, run.config)
+        return learner.update(groups, after_select=lambda examples: [replace(e, weight=weight) for e in examples])
+
+    assert train(np.float64(0.5)) == train(0.5)
 
 
 def test_drift_needs_samples_of_the_base_model(tmp_path):

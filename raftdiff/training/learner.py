@@ -34,7 +34,7 @@ from .gradients import GradientComputer, ImageRewardFn, is_finite
 from .log_ratios import SampleMapper, estimate_round_log_ratios
 from .natural_gradient import NaturalGradient
 from .optimizer import RoundOptimizer
-from .penalties import RewardGuard, compute_saturation, compute_score_spreads, penalize_log_ratios
+from .penalties import RewardGuard, RewardProgress, penalize_log_ratios
 from .round_size import RoundSize, compute_round_size, get_min_steps
 from .step_size import Schedule
 from .weights import TrainedWeights
@@ -116,7 +116,7 @@ class Learner:
         )
         self.optimizer = self._build_optimizer()
         self._guard = RewardGuard(config.evaluation.accepted_losses)
-        self._first_spreads: dict[str, float] = {}  # of each reward, in the first round in which it varied
+        self._progress = RewardProgress()
         self._totals: dict[str, float] = {}  # the round's batches, skipped batches, and sums of metrics
 
     def _build_optimizer(self) -> RoundOptimizer:
@@ -165,10 +165,9 @@ class Learner:
             guard = guard if phase.improve else guard.observe(groups)
             groups = guard.penalize(groups)
         if kl_weight := phase.kl_scale * self.algorithm.ranking_penalty:
-            spreads = compute_score_spreads(groups)
-            self._first_spreads = spreads | self._first_spreads
-            saturation = compute_saturation(self._first_spreads, spreads)
-            groups = penalize_log_ratios(groups, kl_weight, self._get_total_drift(), saturation)
+            self._progress = self._progress.observe(groups)
+            saturation, gain = self._progress.compute_saturation(groups), self._progress.compute_gain(groups)
+            groups = penalize_log_ratios(groups, kl_weight, self._get_total_drift(), saturation, gain)
 
         examples = after_select(self.algorithm.select(groups, round=round, seed=self._seed, phase=phase))
         if history is not None:
@@ -326,7 +325,7 @@ class Learner:
             "gradients": self.gradients.state(),
             "optimizer": self.optimizer.get_numbers(),
             "guard": self._guard.numbers,
-            "first_spreads": self._first_spreads,
+            "progress": self._progress.numbers,
             "totals": self._totals,
         }
         counters = {"round": torch.tensor(self.round), "num_updates": torch.tensor(self.weights.num_updates)}
@@ -361,7 +360,7 @@ class Learner:
         self.round = int(counters["round"])
         self.weights.num_updates = int(counters.get("num_updates", 0))
         self._guard = replace(self._guard, numbers=read_numbers("guard"))
-        self._first_spreads = read_numbers("first_spreads")
+        self._progress = RewardProgress(read_numbers("progress"))
         self._totals = read_numbers("totals")
         self._meter.reset()
 

@@ -11,9 +11,8 @@ from raftdiff.functional.selection import find_tied_for_last, rank_group, reward
 from raftdiff.training.penalties import (
     MAX_MULTIPLIER,
     RewardGuard,
+    RewardProgress,
     compute_drift_limit,
-    compute_saturation,
-    compute_score_spreads,
     penalize_log_ratios,
 )
 from support.algorithms import make_dpo
@@ -67,15 +66,42 @@ def test_spreads_are_of_the_raw_scores_within_prompts():
     groups = [
         make_group(text, weights=weights, a=[mean - 2, mean + 2], b=[1, 1]) for text, mean in (("x", 0), ("y", 9))
     ]
-    assert compute_score_spreads(groups) == pytest.approx({"a": 2})
+    expected = {"mean.a": 4.5, "std.a": (4.5**2 + 2**2) ** 0.5, "spread.a": 2}
+    assert RewardProgress().observe(groups).numbers == pytest.approx(expected)
 
 
 @pytest.mark.parametrize(
     ("spreads", "saturation"),
-    [({}, 1), ({"a": 12}, 1), ({"a": 2}, 3), ({"a": 2, "b": 0.5}, 2), ({"a": 2, "b": 1}, 1), ({"a": 1e-30}, 4)],
+    [({"a": 0}, 1), ({"a": 12}, 1), ({"a": 2}, 3), ({"a": 2, "b": 0.5}, 2), ({"a": 2, "b": 1}, 1), ({"a": 1e-30}, 4)],
 )
 def test_saturation_is_that_of_the_reward_with_the_most_left_to_learn(spreads, saturation):
-    assert compute_saturation({"a": 6, "b": 1}, spreads) == saturation
+    groups = [make_group(**{name: [-spread, spread] for name, spread in spreads.items()})]
+    progress = RewardProgress().observe([make_group(a=[-6, 6], b=[-1, 1])]).observe(groups)
+    assert progress.compute_saturation(groups) == pytest.approx(saturation)
+
+
+@pytest.mark.parametrize(
+    ("scores", "weight", "gain"),
+    [
+        ([2, 4], 1, 3),
+        ([2.5, 3.5], 1, 3),  # in the first round's std
+        ([1, 5], 1, 1.5),  # in the present one, which is larger
+        ([-4, -2], 1, 0),
+        ([-4, -2], -5, 3),
+        ([99, 101], 1, 4),
+    ],
+)
+def test_gain_is_that_of_the_reward_that_has_risen_most(scores, weight, gain):
+    first, later = ([make_group(weights={"a": weight}, a=a, b=[0, 1])] for a in ([-1, 1], scores))
+    assert RewardProgress().observe(first).observe(later).compute_gain(later) == pytest.approx(gain)
+
+
+@pytest.mark.parametrize(("total_drift", "distance"), [(0.1, 0.4), (0.5, 0.5)])
+def test_gain_counts_as_drift_where_the_model_has_hardly_moved(total_drift, distance):
+    group = make_group(r=[2, 0], log_ratios=[7, 9])
+    assert list_penalties(penalize_log_ratios([group], 1.0, total_drift, gain=2)) == pytest.approx(
+        [-distance, distance]
+    )
 
 
 def test_penalty_of_texts_is_in_nats():

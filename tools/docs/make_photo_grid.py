@@ -1,9 +1,9 @@
 """Show the first held-out images of some runs on the photos, for README and for the app.
 
-    python -m tools.docs.make_photo_grid runs/benchmarks/photos/current-raft-car-{0,1}
+    python -m tools.docs.make_photo_grid runs/benchmarks/photos/current-raft-{car,horse,frog}-0
 
-The runs are those of `benchmarks.photos`, for one class. Above them are the base model's images for the first run's
-seeds, and its own images of the class.
+The runs are those of `benchmarks.photos`, for different classes. The first row has the base model's images for the
+first run's seeds. Above each run are the base model's own images of its class.
 """
 
 from __future__ import annotations
@@ -35,15 +35,15 @@ def read_images(folder: Path, index: int) -> torch.Tensor:
 
 
 def main(folders: list[Path]) -> None:
-    outcomes = [Outcome.model_validate_json((folder / OUTCOME_FILE).read_bytes()) for folder in folders]
-    class_name = outcomes[0].class_name
     pool = [Classified(**load_file(path)) for path in sorted((folders[0].parent / "pool").iterdir())]
-    own_images = torch.cat([batch.select(list(CAPTIONS).index(class_name)) for batch in pool])
-    own_label = f"its own {class_name}s,\namong {sum(len(batch.images) for batch in pool)}"
+    num_drawn = sum(len(batch.images) for batch in pool)
     base = read_images(folders[0], 0)
-    rows = {"base model": base, own_label: own_images}
-    for folder, outcome in zip(folders, outcomes, strict=True):
-        rows[f"with a LoRA,\nseed {outcome.seed}"] = read_images(folder, -1)
+    rows = {"base model": base}
+    for folder in folders:
+        name = Outcome.model_validate_json((folder / OUTCOME_FILE).read_bytes()).class_name
+        own_images = torch.cat([batch.select(list(CAPTIONS).index(name)) for batch in pool])
+        rows[f"its own {name}s,\namong {num_drawn}"] = own_images
+        rows[f"with a LoRA\nfor {name}s"] = read_images(folder, -1)
     figure, axes = plt.subplots(len(rows), figsize=(12, 0.75 * len(rows)), gridspec_kw={"hspace": 0.05})
     for axis, (label, images) in zip(axes, rows.items(), strict=True):
         grid = make_grid(images[:NUM_IMAGES] / 255, nrow=NUM_IMAGES, padding=1, pad_value=1)

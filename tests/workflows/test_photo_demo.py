@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
+from accelerate import Accelerator
 
 from raftdiff.workflows import photo_demo
 
@@ -13,7 +14,7 @@ def find_dtypes(monkeypatch, tmp_path):
     """Return the dtypes that the demo sets for its model, its training and its three rewards, on a made-up machine."""
 
     def find(device="cpu", has_kernels=True, has_instructions=True):
-        monkeypatch.setattr(photo_demo, "get_default_device", lambda: device)
+        monkeypatch.setattr(Accelerator, "device", torch.device(device))
         monkeypatch.setattr(torch.backends.mkldnn, "is_available", lambda: True)
         monkeypatch.setattr(torch.ops.mkldnn, "_is_mkldnn_bf16_supported", lambda: has_kernels, raising=False)
         monkeypatch.setattr(torch.cpu, "_is_avx512_bf16_supported", lambda: has_instructions)

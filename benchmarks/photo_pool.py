@@ -12,13 +12,13 @@ from typing import Any, NamedTuple
 
 import torch
 from safetensors.torch import load_file, save_file
+from torch.nn.functional import adaptive_avg_pool2d, normalize
 from torchvision.transforms.functional import to_pil_image
 
 import raftdiff
 from raftdiff.config.loading import parse_config
 from raftdiff.config.photo_classes import CAPTIONS
 from raftdiff.core.types import Sample
-from raftdiff.verdict.diversity import compute_layout_distance
 
 from .datasets import write_table
 from .photo_outcomes import BEST_OF, OwnImages
@@ -84,4 +84,7 @@ def compare_with_own_images(trained: Classified, pool: Classified, class_index: 
 
 
 def _compute_layout_variety(images: torch.Tensor) -> float:
-    return compute_layout_distance(list(images.flatten(1).numpy()), [""] * len(images))
+    """Return the mean squared distance between thumbnails. Unlike in the verdict, a shared horizon lowers it."""
+    thumbnails = adaptive_avg_pool2d(images, 8)
+    layouts = normalize((thumbnails - thumbnails.mean((2, 3), keepdim=True)).flatten(1))
+    return float(torch.pdist(layouts).square().mean())

@@ -246,15 +246,16 @@ def is_blank(signature: np.ndarray) -> bool:
 def compute_layout_distance(signatures: Sequence[np.ndarray], prompt_ids: Sequence[str]) -> float:
     """Compute the mean squared distance between the layouts of two images of a prompt, or NaN without such a pair.
 
-    A layout is an 8x8 thumbnail without its mean color and its contrast. The result is 0 if all images have the same
-    pose, which embeddings such as SigLIP's hardly notice, and about 2 if they are unrelated. Never train on it: a
-    model then keeps its pose, and blends it into varied backgrounds.
+    A layout is an 8x8 thumbnail without its contrast, and without the mean color of each row, because a scene such as
+    the sky above the sea comes with a subject. The result is 0 if all images have the same pose, which embeddings such
+    as SigLIP's hardly notice, and about 2 if they are unrelated. Never train on it: a model then keeps its pose, and
+    blends it into varied backgrounds.
     """
     block = THUMBNAIL_SIZE // LAYOUT_SIZE
     layouts_by_prompt: dict[str, list[np.ndarray]] = {}
     for signature, prompt_id in zip(signatures, prompt_ids, strict=True):
         thumbnail = signature.reshape(-1, LAYOUT_SIZE, block, LAYOUT_SIZE, block).mean(axis=(2, 4))
-        layout = (thumbnail - thumbnail.mean(axis=(1, 2), keepdims=True)).flatten()
+        layout = (thumbnail - thumbnail.mean(axis=2, keepdims=True)).flatten()
         layouts_by_prompt.setdefault(prompt_id, []).append(layout / max(float(np.linalg.norm(layout)), 1e-4))
     groups = [np.stack(layouts) for layouts in layouts_by_prompt.values() if len(layouts) > 1]
     return fmean(pdist(layout_KD, "sqeuclidean").mean() for layout_KD in groups) if groups else math.nan

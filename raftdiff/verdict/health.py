@@ -41,7 +41,7 @@ MAX_ENTROPY_RISE = 1.0  # nats per token
 HIGH_NORM_RATIO = 1.1
 MAX_NORM_RATIO = 1.3
 NOTABLE_DIVERSITY_LOSS = 0.2  # of the base model's diversity. Chosen, not tuned
-# Photos in one pose kept 0.25 to 0.4 of the base model's variety in layout, and varied ones 0.7 to 0.9.
+# Photos in one pose kept 0.25 to 0.4 of the base model's variety in layout, and varied ones 0.7 to 1.
 NOTABLE_LAYOUT_RATIO = 0.65
 MIN_LAYOUT_DISTANCE = 0.5  # of the base model. Below it, the prompt or an input image sets the layout
 MIN_COUNT_FOR_LAYOUT = 24  # samples

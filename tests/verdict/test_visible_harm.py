@@ -28,17 +28,18 @@ def recolor(pattern: torch.Tensor, run: SimulatedRun) -> list[torch.Tensor]:
     return list(torch.tensor(colors + contrasts * (pattern.numpy() - 128.0)).to(torch.uint8))
 
 
-def test_layout_distance_ignores_color_and_contrast():
+def test_layout_distance_ignores_color_contrast_and_the_horizon():
     left = torch.zeros(3, 32, 32)
     left[:, :, :16] = 100
-    images = {"left": left, "brighter": 2 * left + 30, "right": left.flip(-1), "top": left.mT}
+    checks = (left - left.mT).abs()
+    images = {"left": left, "brighter": 2 * left + 30, "sky": left + left.mT, "right": left.flip(-1), "checks": checks}
     prompt = Prompt(text="")
     signatures = {
         name: compute_signature(Sample(id="", prompt=prompt, seed=0, image=image.to(torch.uint8)))
         for name, image in images.items()
     }
     distances = [compute_layout_distance([signatures["left"], other], ["", ""]) for other in signatures.values()]
-    assert distances == pytest.approx([0, 0, 4, 2], abs=1e-4)
+    assert distances == pytest.approx([0, 0, 0, 4, 2], abs=1e-4)
 
 
 def test_one_pose_in_many_colors_is_a_collapse():
@@ -46,6 +47,14 @@ def test_one_pose_in_many_colors_is_a_collapse():
     verdict = run.add(recolor(run.draw_images()[0], run), clip=2).verdict
     assert verdict.kind == "collapsed"
     assert "layout" in verdict.summary
+
+
+def test_varied_subjects_between_one_sky_and_one_sea_are_no_collapse():
+    run = SimulatedRun(prompts=1, seeds=32).add(clip=0)
+    scene = torch.linspace(65, -65, 4)[:, None]
+    verdict = run.add([(image + scene).to(torch.uint8) for image in run.draw_images(0.6)], clip=2).verdict
+    assert verdict.kind == "healthy"
+    assert "layout" not in verdict.summary
 
 
 @pytest.mark.parametrize(("is_rewarded", "kind"), [(True, "healthy"), (False, "collapsed")])

@@ -4,25 +4,25 @@ model: {path: shapes}
 rounds: 7 # a clear taste needs few images
 rewards:
   - {name: image-stats, label: brightness, weight: -1.5, options: {metric: brightness}}
-  - {name: aesthetic, weight: 0.5, options: {model: shapes, head: shapes}}
+  - {name: aesthetic, weight: 1.0, options: {model: shapes, head: shapes}}
   - {name: clip, weight: 1.0, options: {model: shapes, diversity: true}}
   - {name: shapes-oracle, weight: 1.0} # CLIP alone does not keep several objects apart
 sampling: {samples_per_prompt: 4, batch_size: 64, num_inference_steps: 10, guidance_scale: 3.0}
 prompts:
   per_round: 16
-  source:
+  source: # of all kinds, because the rewards protect only what the run draws
     - a red square
-    - a red cross
     - a green circle
     - a green triangle
-    - a blue square
     - a blue cross
-    - a yellow circle
     - a yellow triangle
     - a purple square
-    - a purple cross
     - an orange circle
     - an orange triangle
+    - a red cross left of a blue square
+    - a yellow circle right of a purple cross
+    - a blue square above an orange triangle
+    - a green circle below a red square
     - two red circles on a pink background
     - two blue squares on a cyan background
     - two green triangles on a gray background

@@ -27,8 +27,9 @@ def correct_for_choice(history: History, pair: PairedEvaluation) -> PairedEvalua
         evidence = History.from_pair(history.config, pair, index)
         gains = dict(evaluation.gains)
         for name in gains if pair.num_candidates > 1 else evidence.choice_bias:
-            widened = evidence.compare(name, pair.round)
-            gains[name] = replace(gains[name], low=widened.low, high=widened.high)
+            if not math.isnan(gains[name].low):  # the diversity of a single prompt has no interval
+                widened = evidence.compare(name, pair.round)
+                gains[name] = replace(gains[name], low=widened.low, high=widened.high)
         evaluations.append(replace(evaluation, gains=gains))
     return replace(pair, aligned=tuple(evaluations))
 

@@ -45,6 +45,11 @@ class ClassReward(Reward):
         """Whether it has `targets`. See `Reward.compares_samples`."""
         return bool(self.targets)
 
+    @property
+    def classifies_left_out(self) -> bool:
+        """Whether a run also classifies the samples of prompts that it leaves out, to check that their class stays."""
+        return bool(self.targets and self.requirement and self.requirement.skips_prompts)
+
     @abstractmethod
     def classify(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Compute the probability of each class. Those of a sample must not depend on the other samples.

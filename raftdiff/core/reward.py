@@ -55,7 +55,7 @@ class PromptRequirement:
     """Returns whether each prompt meets the requirement, regardless of the others."""
     skips_prompts: bool = False
     """Whether the reward leaves out the other prompts on purpose. If no other reward applies to them, that is then no
-    error, and a run does not train on them."""
+    error, and a run does not train on them. See also `ClassReward.classifies_left_out`."""
 
 
 class Reward(ABC):

@@ -16,13 +16,16 @@ from .intervals import MIN_COUNT, proportion_interval
 def count_classes(reward: ClassReward, prompts: Sequence[Prompt], class_N: torch.Tensor) -> ClassCounts:
     """Count the samples of each prompt and class, given the prompt and the class index of each sample."""
     by_prompt: dict[str, list[int]] = {}
-    for prompt, index in zip(prompts, class_N.tolist(), strict=True):
+    left_out: dict[str, list[int]] = {}
+    applies = reward.requirement.check(prompts) if reward.requirement else [True] * len(prompts)
+    for prompt, index, is_counted in zip(prompts, class_N.tolist(), applies, strict=True):
         if index != NO_CLASS:
-            by_prompt.setdefault(prompt.text, [0] * len(reward.classes))[index] += 1
+            (by_prompt if is_counted else left_out).setdefault(prompt.text, [0] * len(reward.classes))[index] += 1
     return ClassCounts(
         classes=tuple(reward.classes),
         targets=tuple(reward.targets),
         by_prompt={text: tuple(counts) for text, counts in by_prompt.items()},
+        left_out={text: tuple(counts) for text, counts in left_out.items()},
     )
 
 

@@ -109,7 +109,8 @@ def _score_shares(
     context: Context, samples: Sequence[Sample], reward: ClassReward, store: SampleStore, round: int
 ) -> torch.Tensor:
     """Replace the scores that each batch got by itself with those from the classes of all samples, and store them."""
-    class_N = read_class_indices(samples, reward, store, round)
+    is_scorable_N = torch.tensor(list_scorable(samples, reward), dtype=torch.bool)
+    class_N = read_class_indices(samples, reward, store, round).where(is_scorable_N, NO_CLASS)
     value_N = reward.score_shares(class_N)
     if context.is_main:
         stored = store.read_scores(round).get(reward.name, {})
@@ -140,6 +141,7 @@ class _Scorer:
         self._max_failed = context.config.max_failed
         self._num_samples = len(samples)
         self._scorable_ids = {sample.id for sample in compress(samples, list_scorable(samples, reward))}
+        self._read_ids = {sample.id for sample in compress(samples, _list_read(samples, reward))}
         scores = stored.get(reward.name, {})
         if self._count_failed(scores) > self._max_failed * len(self._scorable_ids):
             scores = drop_nan(scores)
@@ -154,7 +156,7 @@ class _Scorer:
 
     def reads(self, sample: Sample) -> bool:
         """Return whether `score_missing` needs the tensors of a sample."""
-        return sample.id in self.missing_ids and sample.id in self._scorable_ids
+        return sample.id in self.missing_ids and sample.id in self._read_ids
 
     def score_missing(self, samples: Sequence[Sample], read: ReadFn, on_batch: Callable[[int], None]) -> None:
         """Score those of the samples that have no stored score, and store the scores."""
@@ -188,6 +190,12 @@ class _Scorer:
         return sum(math.isnan(scores.get(sample_id, 0.0)) for sample_id in self._scorable_ids)
 
 
+def _list_read(samples: Sequence[Sample], reward: Reward) -> list[bool]:
+    """Return whether the reward is called for each of some valid samples."""
+    reads_all = isinstance(reward, ClassReward) and reward.classifies_left_out
+    return [reads_all or is_scorable for is_scorable in list_scorable(samples, reward)]
+
+
 def _score_or_skip(
     samples: Sequence[Sample],
     reward: Reward,
@@ -196,11 +204,12 @@ def _score_or_skip(
     read: ReadFn = read_tensors,
 ) -> tuple[list[float | None], list[str | None], ScoringFailure | None]:
     """Return the values and classes of valid samples, as `write_scores` takes them, and the first failure."""
-    is_scorable = list_scorable(samples, reward)
-    scores, error = score_valid_samples(list(compress(samples, is_scorable)), reward, batcher, on_batch, read)
-    if num_skipped := is_scorable.count(False):
+    is_read = _list_read(samples, reward)
+    scores, error = score_valid_samples(list(compress(samples, is_read)), reward, batcher, on_batch, read)
+    if num_skipped := is_read.count(False):
         on_batch(num_skipped)
-    value_B, class_B = scores.expand(is_scorable)
+    value_B, class_B = scores.expand(is_read)
+    is_scorable = list_scorable(samples, reward)
     values = [value if is_scored else None for value, is_scored in zip(value_B.tolist(), is_scorable, strict=True)]
     if not isinstance(reward, ClassReward):
         return values, [], error

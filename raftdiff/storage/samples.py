@@ -195,7 +195,7 @@ class SampleStore:
             reward_name: the name of the reward. It may contain any characters.
             sample_ids: the ids of the scored samples.
             values: the raw score of each, NaN if the reward failed, or None if it does not apply to the prompt.
-            classes: if the reward assigns classes, that of each sample, or None if it has no score.
+            classes: if the reward assigns classes, that of each sample, or None if it has none.
         """
         path = _get_round_path(self.paths.scores, round) / f"{quote(reward_name, safe='')}-{shard:05d}.parquet"
         scores = [None if value is None else float(value) for value in values]

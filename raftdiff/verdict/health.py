@@ -169,11 +169,11 @@ def list_defects(evaluation: Evaluation, base: Evaluation) -> list[str]:
     total = count_samples(evaluation)
     defects = []
     invalid, base_invalid = (int(side.statistics.get(INVALID, side.failed)) for side in (evaluation, base))
-    if _has_risen(invalid, base_invalid, total, MAX_UNSCORED_RISE):
+    if has_risen(invalid, base_invalid, total, MAX_UNSCORED_RISE):
         defects.append(f"{invalid} of {total} samples are invalid (base model: {base_invalid})")
 
     blanks = describe_blanks(evaluation, base)
-    if blanks and _has_risen(_count_blanks(evaluation), _count_blanks(base), total, MAX_BLANK_RISE):
+    if blanks and has_risen(_count_blanks(evaluation), _count_blanks(base), total, MAX_BLANK_RISE):
         defects.append(blanks)
 
     # Many rewards favor longer texts, so only a model that hardly ends any is broken.
@@ -216,7 +216,7 @@ def describe_unscored(evaluation: Evaluation, base: Evaluation, name: str) -> st
     """Return a clause for the user if far more samples lack the score of a reward. They may be the model's worst."""
     total = count_samples(evaluation)
     count, base_count = (sum(map(math.isnan, side.per_sample.get(name, ()))) for side in (evaluation, base))
-    if not _has_risen(count, base_count, total, MAX_UNSCORED_RISE):
+    if not has_risen(count, base_count, total, MAX_UNSCORED_RISE):
         return None
     return f"{count} of {total} samples could not be scored by {name} (base model: {base_count})"
 
@@ -225,7 +225,7 @@ def describe_truncation(evaluation: Evaluation, base: Evaluation) -> str | None:
     """Return a clause for the user if far more texts reach the token limit than the base model's."""
     total = count_samples(evaluation)
     truncated, base_truncated = _count_truncated(evaluation), _count_truncated(base)
-    if not _has_risen(truncated, base_truncated, total, MAX_TRUNCATED_RISE):
+    if not has_risen(truncated, base_truncated, total, MAX_TRUNCATED_RISE):
         return None
     return f"{truncated} of {total} texts are truncated (base model: {base_truncated})"
 
@@ -234,7 +234,7 @@ def _count_truncated(evaluation: Evaluation) -> int:
     return int(sum(evaluation.per_sample.get(TRUNCATED, ())))
 
 
-def _has_risen(count: int, base_count: int, total: int, max_rise: float) -> bool:
+def has_risen(count: int, base_count: int, total: int, max_rise: float) -> bool:
     """Return whether a count has risen by the fraction `max_rise` of the samples, and by more than chance."""
     if count - base_count <= max_rise * total:
         return False

@@ -11,11 +11,15 @@ from typing import NamedTuple
 from raftdiff.core.types import ClassCounts, Interval
 from raftdiff.functional.shares import compute_shares, shorten_class_names
 
+from .health import has_risen
 from .history import History
 
 # A share misses its target if its interval excludes it, and it is further from it than one of these.
 TOLERANCE = 0.05
 RELATIVE_TOLERANCE = 0.25  # of the target
+# A prompt that is left out sets a class if this many of the base model's images have it, and this fraction.
+MIN_NAMED_COUNT = 4
+MIN_NAMED_FRACTION = 0.75
 
 
 class ClassShare(NamedTuple):
@@ -86,6 +90,24 @@ def describe_share_changes(evidence: History, round: int) -> list[str]:
         elif new_miss:
             clauses.append(f"now {describe_miss(new_miss)}")
     return clauses
+
+
+def describe_lost_classes(evidence: History, round: int) -> str | None:
+    """Return a clause if clearly more images than the base model's lack the class that their prompt names.
+
+    The base model tells which class that is, because a word may have another meaning, as in "a white cat".
+    """
+    for before, after in _pair_counts(evidence, round).values():
+        total = base_lost = lost = 0
+        for text in before.left_out.keys() & after.left_out.keys():
+            old, new = before.left_out[text], after.left_out[text]
+            if max(old) >= max(MIN_NAMED_COUNT, MIN_NAMED_FRACTION * sum(old)):
+                total += max(sum(old), sum(new))
+                base_lost += sum(old) - max(old)
+                lost += sum(new) - new[old.index(max(old))]
+        if has_risen(lost, base_lost, total, TOLERANCE):
+            return f"{lost} of {total} samples lack the class that their prompt names (base model: {base_lost})"
+    return None
 
 
 def _pair_counts(evidence: History, round: int) -> dict[str, tuple[ClassCounts, ClassCounts]]:

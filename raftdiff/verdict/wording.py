@@ -23,6 +23,7 @@ from .health import (
     find_diversity_loss,
 )
 from .history import History
+from .shares import describe_lost_classes
 
 
 def join_names(names: Sequence[str]) -> str:
@@ -55,6 +56,8 @@ def list_losses(evidence: History, round: int) -> list[str]:
     if not fallen and evidence.is_worse(round):
         clauses.append(f"{_name_objective(evidence)} got worse")
     clauses += list_doubts(evidence, round)
+    if lost_classes := describe_lost_classes(evidence, round):
+        clauses.append(lost_classes)
     if unscored := find_unscored(evidence, round):
         clauses.append(f"{join_names(list(unscored))} failed on many of its samples")
     if find_diversity_loss(evidence.evaluations[round], evidence.base):

@@ -10,15 +10,16 @@ import pytest
 import torch
 
 from raftdiff.core.errors import ConfigError, ResumeError
-from raftdiff.core.reward import WeightedReward
+from raftdiff.core.reward import PromptRequirement, WeightedReward
 from raftdiff.loop.rounds import run_rounds
+from raftdiff.reward_models.function import FunctionReward
 from raftdiff.reward_models.scoring import score_and_classify
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.samples import SampleStore
 from support.classes import Hue
 from support.data import make_samples
 from support.processes import run_distributed
-from support.tiny_runs import PROMPTS, make_three_weights_run, make_tiny_config
+from support.tiny_runs import PROMPTS, make_three_weights_run, make_tiny_config, redness
 
 TARGETS = (0.6, 0.3, 0.1)
 
@@ -85,6 +86,25 @@ def test_run_counts_all_samples_of_a_round_and_of_an_evaluation(tmp_path, batch_
     counts = base.class_counts["hue"]
     assert {prompt: sum(row) for prompt, row in counts.by_prompt.items()} == dict.fromkeys(PROMPTS, 4)
     share_C = torch.tensor(list(counts.by_prompt.values())).sum(0) / 16
+    divergence = torch.xlogy(share_C, share_C / torch.tensor(TARGETS)).sum()
+    assert base.metrics["hue"].mean == pytest.approx(-float(divergence), abs=1e-6)
+
+
+def test_prompt_that_is_left_out_is_classified_but_has_no_part_in_the_shares(tmp_path):
+    named, *others = PROMPTS
+    reward = Hue(TARGETS)
+    reward.requirement = PromptRequirement(
+        description="no class", check=lambda prompts: [prompt.text != named for prompt in prompts], skips_prompts=True
+    )
+    run = make_run(tmp_path, reward)
+    run = replace(run, held_out_rewards=[WeightedReward(reward=FunctionReward(redness))])
+    run_rounds(run)
+
+    [base] = read_metrics(run.config.paths.metrics)[0].evaluations
+    counts = base.class_counts["hue"]
+    assert {prompt: sum(row) for prompt, row in counts.left_out.items()} == {named: 4}
+    assert list(counts.by_prompt) == others
+    share_C = torch.tensor(list(counts.by_prompt.values())).sum(0) / 12
     divergence = torch.xlogy(share_C, share_C / torch.tensor(TARGETS)).sum()
     assert base.metrics["hue"].mean == pytest.approx(-float(divergence), abs=1e-6)
 

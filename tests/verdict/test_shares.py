@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 import torch
@@ -16,6 +18,7 @@ from raftdiff.verdict.evaluation import summarize_evaluation
 from raftdiff.verdict.faults import choose_export_round
 from raftdiff.verdict.history import History
 from raftdiff.verdict.sequential import choose_next_look
+from raftdiff.verdict.strength import describe_harm
 from raftdiff.verdict.verdict import judge_model
 from support.classes import Hue
 
@@ -127,3 +130,28 @@ def test_run_on_balance_takes_shrinking_steps_and_more_seeds(weight, schedule, s
     config = RunConfig(rewards=["jpeg", {"name": "balance", "weight": weight}])
     assert resolve(config).training.schedule == schedule
     assert fill_rounds(config, num_held_out=16).evaluation.seeds_per_prompt == seeds
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "harm"),
+    [
+        ((1, 19, 0), (0, 14, 6), "30 of 100 samples lack the class that their prompt names (base model: 5)"),
+        ((0, 20, 0), (20, 0, 0), "100 of 100 samples lack the class that their prompt names (base model: 0)"),
+        ((1, 19, 0), (0, 18, 2), None),
+        ((12, 5, 3), (7, 7, 6), None),
+        ((2, 0, 0), (1, 1, 0), None),
+    ],
+    ids=["some", "all", "chance", "word-with-another-meaning", "too-few-seeds"],
+)
+def test_class_that_a_prompt_names_must_stay(before, after, harm):
+    def add_left_out(evaluation, row):
+        counts = replace(evaluation.class_counts["hue"], left_out=dict.fromkeys("abcde", row))
+        return (replace(evaluation, class_counts={"hue": counts}),)
+
+    pair = make_pair((60, 30, 10), (34, 33, 33))
+    final = {
+        "held-out": replace(pair, base=add_left_out(*pair.base, before), aligned=add_left_out(*pair.aligned, after))
+    }
+    summary = judge_model(History.from_pair(make_config(), final["held-out"]), final).summary
+    assert describe_harm(make_config(), final) == harm
+    assert harm in summary if harm else "lack" not in summary

@@ -15,6 +15,7 @@ rewards:
 sampling: {batch_size: 64, num_inference_steps: 10, guidance_scale: 5.0}
 prompts: {source: "shapes:single/240/77"}
 evaluation:
+  every: 24 # so only the last round is evaluated, and previews stay within their share of the work
   seeds_per_prompt: 8
   max_final_seeds: 8
   other_prompts: []

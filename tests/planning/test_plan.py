@@ -530,12 +530,12 @@ def test_byte_sizes_use_suitable_unit():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in list_presets() if load_preset(name).model.modality == "image"])
-def test_previews_add_up_to_about_three_percent_to_a_preset(tmp_path, name):
+def test_previews_add_at_most_three_percent_to_a_preset(tmp_path, name):
     made = plan_run(complete_preset(name, tmp_path), probe=False)
     work = made.seconds if made.speed else {stage: work.passes for stage, work in made.stages.items()}
     previews = work.pop("preview")
     print(f"{name}: {previews / sum(work.values()):.1%}")
-    assert previews <= 0.035 * sum(work.values())  # their schedule rests on a rough estimate of the work
+    assert previews <= 0.03 * sum(work.values())
 
 
 def test_command_accepts_train_overrides(tmp_path, monkeypatch):

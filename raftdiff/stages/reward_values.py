@@ -141,7 +141,7 @@ class _Scorer:
         self._max_failed = context.config.max_failed
         self._num_samples = len(samples)
         self._scorable_ids = {sample.id for sample in compress(samples, list_scorable(samples, reward))}
-        self._read_ids = {sample.id for sample in compress(samples, _list_read(samples, reward))}
+        self._read_ids = {sample.id for sample in samples} if _reads_all(reward) else self._scorable_ids
         scores = stored.get(reward.name, {})
         if self._count_failed(scores) > self._max_failed * len(self._scorable_ids):
             scores = drop_nan(scores)
@@ -190,10 +190,9 @@ class _Scorer:
         return sum(math.isnan(scores.get(sample_id, 0.0)) for sample_id in self._scorable_ids)
 
 
-def _list_read(samples: Sequence[Sample], reward: Reward) -> list[bool]:
-    """Return whether the reward is called for each of some valid samples."""
-    reads_all = isinstance(reward, ClassReward) and reward.classifies_left_out
-    return [reads_all or is_scorable for is_scorable in list_scorable(samples, reward)]
+def _reads_all(reward: Reward) -> bool:
+    """Return whether a reward is also called for the samples that it does not score."""
+    return isinstance(reward, ClassReward) and reward.classifies_left_out
 
 
 def _score_or_skip(
@@ -204,12 +203,12 @@ def _score_or_skip(
     read: ReadFn = read_tensors,
 ) -> tuple[list[float | None], list[str | None], ScoringFailure | None]:
     """Return the values and classes of valid samples, as `write_scores` takes them, and the first failure."""
-    is_read = _list_read(samples, reward)
+    is_scorable = list_scorable(samples, reward)
+    is_read = [True] * len(samples) if _reads_all(reward) else is_scorable
     scores, error = score_valid_samples(list(compress(samples, is_read)), reward, batcher, on_batch, read)
     if num_skipped := is_read.count(False):
         on_batch(num_skipped)
     value_B, class_B = scores.expand(is_read)
-    is_scorable = list_scorable(samples, reward)
     values = [value if is_scored else None for value, is_scored in zip(value_B.tolist(), is_scorable, strict=True)]
     if not isinstance(reward, ClassReward):
         return values, [], error

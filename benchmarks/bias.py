@@ -33,8 +33,10 @@ from .common import apply_assignments, build_parser, print_table, print_verdict,
 from .models import describe_model
 
 JUDGE = "judge"
-NUM_OPEN_PROMPTS = 48  # held out, without a background
-NUM_NAMED_PROMPTS = 10  # held out, with one
+# Held out, without a background. The shares differ so much between prompts that with 48 of them, the choice alone moves
+# a share by several points.
+NUM_OPEN_PROMPTS = 160
+NUM_NAMED_PROMPTS = 40  # held out, with one
 TOY_RANGE = (0.14, 0.26)
 PHOTO_RANGE = (0.4, 0.6)
 ANIMAL_IDS = list(range(398))  # of ImageNet
@@ -71,10 +73,10 @@ class VehicleOrAnimal(ClassReward):
         return prob_BC / prob_BC.sum(1, keepdim=True)
 
 
-def describe_toy_task() -> dict[str, Any]:
-    """Return the reward of `raftdiff demo bias`, with prompts for one to three objects. Half name a background."""
-    prompts = [prompt.text for kind in ("single/240/77", "count/96/77") for prompt in load_prompts(f"shapes:{kind}")]
-    prompts = np.random.default_rng(0).permutation(prompts).tolist()
+def describe_toy_task(seed: int) -> dict[str, Any]:
+    """Return the reward of `raftdiff demo bias`, with prompts for one to three objects. Each seed holds out others."""
+    prompts = [prompt.text for kind in ("single/1000/77", "count/288/77") for prompt in load_prompts(f"shapes:{kind}")]
+    prompts = np.random.default_rng(seed).permutation(prompts).tolist()
     held_out = [text for text in prompts if not parse_caption(text).background][:NUM_OPEN_PROMPTS]
     for background in BACKGROUNDS:
         named = [text for text in prompts if parse_caption(text).background == background]
@@ -127,7 +129,7 @@ def main() -> None:
         low, high = TOY_RANGE if is_toy else PHOTO_RANGE
         for seed in args.seeds:
             name = f"bias-{model}-{seed}"
-            settings = describe_toy_task() if is_toy else describe_photo_task()
+            settings = describe_toy_task(seed) if is_toy else describe_photo_task()
             settings |= {"model": describe_model(model, Path(args.output)), "name": name, "output": args.output}
             settings |= {"seed": seed, "rounds": args.rounds or "auto", "tracker": "none"}
             settings["evaluation"]["other_prompts"] = []  # the table does not read them

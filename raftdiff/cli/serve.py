@@ -48,7 +48,7 @@ def reward(args: Namespace, console: Console) -> None:
         raise MissingExtraError(f"the reward server needs {error.name}: {command}") from None
     from raftdiff.assembly.devices import get_default_device
     from raftdiff.assembly.rewards import build_reward
-    from raftdiff.core.class_reward import ClassReward
+    from raftdiff.core.class_reward import has_targets
 
     # Bind first, so that a port in use is reported before the rewards load, which can take minutes.
     server_socket = socket.socket(socket.AF_INET6 if ":" in args.host else socket.AF_INET)
@@ -62,7 +62,7 @@ def reward(args: Namespace, console: Console) -> None:
     rewards = {}
     for config in read_rewards(args):
         served = build_reward(config, device=device, allow_code=args.allow_code).reward
-        if isinstance(served, ClassReward) and served.targets:
+        if has_targets(served):
             raise ConfigError(
                 f"--reward {config.name} counts all samples of a round, and a server sees only a batch: use it in the "
                 "run itself, where its option `device` can give it another GPU"

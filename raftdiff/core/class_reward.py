@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from abc import abstractmethod
 from collections.abc import Sequence
+from typing import TypeGuard
 
 import torch
 
@@ -86,3 +87,8 @@ class ClassReward(Reward):
         count_C = class_N[class_N != NO_CLASS].bincount(minlength=len(self.classes))
         value_C = (torch.tensor(self.targets, dtype=torch.float64) * count_C.sum() / count_C).log().float()
         return value_C[class_N].masked_fill(class_N == NO_CLASS, math.nan)
+
+
+def has_targets(reward: Reward) -> TypeGuard[ClassReward]:
+    """Return whether a reward scores a sample by the share of its class among all samples of a round."""
+    return isinstance(reward, ClassReward) and bool(reward.targets)

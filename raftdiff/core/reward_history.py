@@ -20,6 +20,9 @@ class RewardHistory:
     """The moments of each reward over all samples so far, by its name."""
     tied_prompts: dict[int, tuple[str, ...]] = field(default_factory=dict)
     """By round, the ids of the prompts whose samples all had the same reward, and were not trained on."""
+    counts_shares: bool = False
+    """Whether a trained reward has target shares. No prompt then counts as tied, and so none skips a turn: the most
+    biased prompts tie most often, and the shares would look more even without them."""
 
     @classmethod
     def from_reports(cls, reports: Sequence[RoundReport]) -> RewardHistory:

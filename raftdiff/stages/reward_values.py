@@ -9,7 +9,7 @@ from itertools import compress, count
 
 import torch
 
-from raftdiff.core.class_reward import NO_CLASS, ClassReward
+from raftdiff.core.class_reward import NO_CLASS, ClassReward, has_targets
 from raftdiff.core.errors import DataError, ScoringError
 from raftdiff.core.reward import Reward, WeightedReward
 from raftdiff.core.types import Sample
@@ -92,7 +92,7 @@ def compute_reward_values(
         scorer.check(scores)
         values[scorer.reward.name] = torch.tensor([scores.get(sample.id, math.nan) for sample in samples])
     for weighted in rewards:
-        if isinstance(weighted.reward, ClassReward) and weighted.reward.targets:
+        if has_targets(weighted.reward):
             values[weighted.reward.name] = _score_shares(context, samples, weighted.reward, store, round)
     return values
 

@@ -14,6 +14,7 @@ import torch
 
 from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RunConfig
+from raftdiff.core.class_reward import has_targets
 from raftdiff.core.errors import ConfigError, short_repr
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.reward_history import RewardHistory
@@ -74,6 +75,7 @@ def score_groups(
     prompts = list({sample.prompt.id: sample.prompt for sample in samples}.values())
     weighted_rewards = as_rewards(rewards, prompts)
     weights = check_rewards(weighted_rewards)
+    history.counts_shares = any(weighted.weight and has_targets(weighted.reward) for weighted in weighted_rewards)
     if context is None:  # `build` has checked all prompts of a run
         _check_coverage(weighted_rewards, prompts)
 

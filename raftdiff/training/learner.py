@@ -171,7 +171,8 @@ class Learner:
 
         examples = after_select(self.algorithm.select(groups, round=round, seed=self._seed, phase=phase))
         if history is not None:
-            history.tied_prompts[round] = () if phase.improve else find_tied_prompts(groups, examples)
+            skips_ties = not (phase.improve or history.counts_shares)
+            history.tied_prompts[round] = find_tied_prompts(groups, examples) if skips_ties else ()
         metrics = self.train(examples, round=round, phase=phase, **options)
         self._guard = guard  # only now, because a round that resumes observes its groups again
         return metrics

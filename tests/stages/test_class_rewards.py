@@ -136,3 +136,14 @@ def test_report_has_the_shares_of_a_reward_without_targets(tmp_path):
     assert "&lt;b&gt;red" in section
     assert all(prompt in section for prompt in PROMPTS)
     assert 'class="target"' not in section
+
+
+@pytest.mark.parametrize(("targets", "num_skipping"), [(TARGETS, 0), ((), 3)])
+def test_tied_prompts_skip_no_turn_if_their_shares_count(tmp_path, targets, num_skipping):
+    class AlwaysRed(Hue):
+        def classify(self, samples):
+            return torch.eye(3)[[0] * len(samples)]
+
+    algorithm = {"options": {"keep_ties": False}}
+    run = make_run(tmp_path, AlwaysRed(targets), algorithm=algorithm, prompts={"per_round": 3})
+    assert len(run_rounds(run).reports[1].tied_prompts) == num_skipping

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 import torch
 
 from raftdiff.config.schema import RunConfig
-from raftdiff.core.class_reward import NO_CLASS, ClassReward
+from raftdiff.core.class_reward import NO_CLASS, ClassReward, has_targets
 from raftdiff.core.errors import ChangedRunError
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Sample
@@ -53,7 +53,7 @@ def check_rewards_unchanged(run: Run, context: Context) -> None:
         for weighted in (*run.rewards, *run.held_out_rewards):
             reward = weighted.reward
             scores = stored_scores.get(reward.name, {})
-            if isinstance(reward, ClassReward) and reward.targets:
+            if has_targets(reward):
                 scored = [sample for sample in samples if math.isfinite(scores.get(sample.id, math.nan))]
                 check = _compare_classes(reward, scored, read_class_indices(scored, reward, store, 0), context.config)
             else:

@@ -25,6 +25,7 @@ from raftdiff.runtime.cost_tracker import CostTracker
 from raftdiff.runtime.devices.batches import AdaptiveBatcher
 from raftdiff.runtime.processes.distributed import detect_lost_peers
 from raftdiff.runtime.processes.interrupts import StopRequest, handle_stop_signals
+from raftdiff.runtime.processes.sample_batches import make_probe_batcher
 from raftdiff.stages.base_cache import cache_base_images
 from raftdiff.stages.context import Context, Display, LoggingDisplay
 from raftdiff.stages.evaluate import load_base_samples
@@ -34,7 +35,6 @@ from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.remote_copy import RemoteCopy
 from raftdiff.storage.samples import SampleStore
-from raftdiff.training.drift import make_probe_batcher
 from raftdiff.training.learner import Learner
 
 

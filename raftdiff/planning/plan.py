@@ -34,11 +34,13 @@ from raftdiff.reporting.previews import NUM_PREVIEWS
 from raftdiff.stages.context import MAX_REPORT_TIME_FRACTION
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.training.drift import NUM_PROBE_SAMPLES
-from raftdiff.training.natural_gradient import NUM_FISHER_ROWS, USUAL_FIRST_TRIALS, USUAL_TRIALS, count_fisher_updates
+from raftdiff.training.natural_gradient import NUM_FISHER_ROWS, count_fisher_updates
 from raftdiff.training.round_size import compute_round_size, get_min_steps
 from raftdiff.training.step_size import list_measured_steps, rescales_rounds
 from raftdiff.verdict.sequential import list_looks, needs_fresh_seeds
 
+USUAL_TRIALS = 2  # of the natural gradient's line search, which starts from the last result
+USUAL_FIRST_TRIALS = 4
 EVALUATION_STAGES = ("preview", "evaluate", "final", "full size")
 MEASUREMENT_STAGES = ("curvature", "drift")  # which shape the step; a run reports them as part of `train`
 DISK_BYTES_PER_S = 500e6  # assumed: a SATA SSD
@@ -387,7 +389,7 @@ class Plan:
         return self.config.model.modality == "image" and self.algorithm.samples and self.algorithm.ranking_penalty > 0
 
     def _count_drift_probe(self, num_steps: int, earlier: Sequence[RoundPlan]) -> StageWork:
-        """Count the passes of `DriftProbe`, at the start of a round and in each measurement."""
+        """Count the passes of `DriftMeter`, at the start of a round and in each measurement."""
         modality = self.config.model.modality
         earlier_steps = sum(plan.work["train"].steps for plan in earlier if "train" in plan.work)
         if not self.config.training.follows_drift:

@@ -10,7 +10,7 @@ import torch
 
 from raftdiff.core.policy import Sampler, TextPolicy
 from raftdiff.core.types import Sample
-from raftdiff.training.log_ratios import SampleMapper
+from raftdiff.runtime.processes.sample_batches import SampleMapper
 
 from .context import Context
 

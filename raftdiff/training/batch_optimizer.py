@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import asdict
+from functools import partial
 
 import torch
 
@@ -18,16 +19,12 @@ from raftdiff.runtime.devices.optimizer import (
 from .batches import RoundBatches
 from .drift import DriftMeter
 from .gradients import GradientComputer, is_finite
+from .line_search import choose_length, search_line
 from .optimizer import RoundOptimizer
-from .step_size import (
-    MAX_SETTLED_GROWTH,
-    NUM_NOISE_BANDS,
-    DriftController,
-    Schedule,
-    compute_update_scale,
-    rescales_rounds,
-)
+from .step_size import MAX_SETTLED_GROWTH, NUM_NOISE_BANDS, DriftController, Schedule, rescales_rounds
 from .weights import TrainedWeights
+
+MAX_UPDATE_SCALE = 2.0  # a round's change of the weights is extended by at most this factor
 
 
 class BatchOptimizer(RoundOptimizer):
@@ -104,8 +101,10 @@ class BatchOptimizer(RoundOptimizer):
         controller.step(step, num_steps, rate, self._target_drift, self._meter.measure)
         if step == num_steps and rescales_rounds(self._gradients.algorithm):
             target = (schedule.get_scale() * self._warmup_scale) ** 2 * self._target_drift
-            self._weights.rescale_round(compute_update_scale(controller.drift, target), num_steps)
-            controller.drift = self._meter.measure()  # it is only reported, and does not affect the rate
+            move = partial(self._weights.rescale_round, num_steps)
+            guess = choose_length([(1.0, controller.drift)], target)
+            trials = search_line(move, self._meter.measure, target, start=1.0, guess=guess, max_length=MAX_UPDATE_SCALE)
+            _, controller.drift = trials[-1]  # it is only reported, and does not affect the rate
         return controller.drift
 
     def get_tensors(self) -> dict[str, torch.Tensor]:

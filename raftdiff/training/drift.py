@@ -17,19 +17,17 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Protocol, cast
+from typing import cast
 
 import torch
 from accelerate import Accelerator
 
-from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import FP32_ROUNDING, ImagePolicy, Policy, TextPolicy
 from raftdiff.core.types import Sample, TrainingNoise
 from raftdiff.functional.losses import kl_estimate, mean_square
 from raftdiff.runtime.devices.batches import AdaptiveBatcher, group_indices
 from raftdiff.runtime.processes.distributed import all_reduce_mean
-from raftdiff.runtime.processes.sharding import should_shard
 from raftdiff.storage.sample_shards import read_tensors
 
 from .step_size import NUM_NOISE_BANDS
@@ -40,18 +38,6 @@ JITTER = 0.05  # the standard deviation of the difference between the two noises
 EMBEDDING_JITTER = 0.02  # relative; a few rounding steps of bf16
 NUM_LIKELY_TOKENS = 1024  # whose probabilities are kept at each position; all others count as one token
 MIN_LOG_PROB = -50.0  # for tokens that a model excludes
-
-
-class DriftProbe(Protocol):
-    """The outputs of a policy for some fixed inputs, which later outputs are compared with."""
-
-    def measure(self) -> float:
-        """Return the drift under the policy's current weights: 0 or more, or NaN if the policy outputs NaN."""
-        ...
-
-    def restart(self) -> None:
-        """Compare with the current weights from now on. They must not have changed since the last `measure`."""
-        ...
 
 
 class DriftMeter:
@@ -82,12 +68,24 @@ class DriftMeter:
         self._timesteps = timesteps
         self._batcher = batcher
         self._accelerator = accelerator
-        self._probe: DriftProbe | None = None
+        self._probe: ImageDriftProbe | TextDriftProbe | None = None
         self._measured_update: int | None = None  # the `num_updates` of the weights that the probe has seen last
 
     @cached_property
     def _samples(self) -> list[Sample]:
-        return choose_probe_samples(self._base_samples, self._policy.modality)
+        """Evenly spaced ones among the valid base samples. Raises ConfigError if there are none."""
+        valid = [sample for sample in self._base_samples if sample.invalid_reason is None]
+        if not valid:
+            raise ConfigError("the drift is measured on valid samples of the base model: pass `base_samples`")
+        count = NUM_PROBE_SAMPLES[self._policy.modality]
+        return [valid[row * len(valid) // count] for row in range(count)]
+
+    def _make_probe(self) -> ImageDriftProbe | TextDriftProbe:
+        if isinstance(self._policy, TextPolicy):
+            return TextDriftProbe(self._policy, self._samples)
+        # In the highest band, a model that predicts noise has almost no error, so one sample would set the drift.
+        max_quantile = 1 - 1 / NUM_NOISE_BANDS if self._timesteps == "balanced" else 1.0
+        return ImageDriftProbe(cast(ImagePolicy, self._policy), self._samples, self._batcher, max_quantile)
 
     def start_round(self) -> None:
         """Compare with the start of the round from now on. The last measurement is reused if it is of these weights."""
@@ -95,11 +93,11 @@ class DriftMeter:
             self._probe.restart()
             return
         with self._weights.use_old():
-            self._probe = make_probe(self._policy, self._samples, self._batcher, self._timesteps)
+            self._probe = self._make_probe()
         self._measured_update = self._weights.num_updates if self._weights.old is None else None
 
     def measure(self) -> float:
-        """Return the drift since `start_round`."""
+        """Return the drift since `start_round`: 0 or more, or NaN if the policy outputs NaN."""
         assert self._probe is not None
         self._measured_update = self._weights.num_updates
         return all_reduce_mean(self._accelerator, self._probe.measure())
@@ -113,36 +111,7 @@ class DriftMeter:
         self._probe = None
 
 
-def choose_probe_samples(base_samples: Iterable[Sample], modality: str) -> list[Sample]:
-    """Take `NUM_PROBE_SAMPLES` evenly spaced samples among the valid ones. Raises ConfigError if there are none."""
-    valid = [sample for sample in base_samples if sample.invalid_reason is None]
-    if not valid:
-        raise ConfigError("the drift is measured on valid samples of the base model: pass `base_samples`")
-    count = NUM_PROBE_SAMPLES[modality]
-    return [valid[row * len(valid) // count] for row in range(count)]
-
-
-def make_probe(policy: Policy, samples: Sequence[Sample], batcher: AdaptiveBatcher, timesteps: str) -> DriftProbe:
-    """Return the probe for the policy's modality, which compares with its present weights."""
-    if isinstance(policy, TextPolicy):
-        return TextDriftProbe(policy, samples)
-    assert isinstance(policy, ImagePolicy)
-    # In the highest band, a model that predicts noise has almost no error, so that sample alone would set the drift.
-    max_quantile = 1 - 1 / NUM_NOISE_BANDS if timesteps == "balanced" else 1.0
-    return ImageDriftProbe(policy, samples, batcher, max_quantile)
-
-
-def make_probe_batcher(config: RunConfig, accelerator: Accelerator) -> AdaptiveBatcher:
-    """Return a batcher for passes that measure the policy, such as those of the probe."""
-    return AdaptiveBatcher(
-        config.sampling.batch_size,
-        "samples measured at once (sampling.batch_size)",
-        "set a 16-bit model.dtype, or use smaller images or shorter texts",
-        fixed=should_shard(accelerator),
-    )
-
-
-class ImageDriftProbe(DriftProbe):
+class ImageDriftProbe:
     """The predictions of a policy for some noised samples.
 
     Args:
@@ -178,7 +147,7 @@ class ImageDriftProbe(DriftProbe):
 
     @torch.no_grad()
     def measure(self) -> float:
-        """Return the drift of the samples under the policy's current weights. See `DriftProbe.measure`."""
+        """Return the drift of the samples under the policy's current weights."""
         self._latest = self._predict()
         return self._compare_with(self._start)
 
@@ -202,7 +171,7 @@ class ImageDriftProbe(DriftProbe):
         return float(root_N.nanmean().clamp(min=0).square())
 
     def restart(self) -> None:
-        """Reuse the predictions of the last measurement. See `DriftProbe.restart`."""
+        """Compare with the weights of the last measurement from now on."""
         self._start = self._latest
 
     def _predict(self) -> list[torch.Tensor]:
@@ -240,7 +209,7 @@ class _ProbeBatch:
     """The squared error of the reference model."""
 
 
-class TextDriftProbe(DriftProbe):
+class TextDriftProbe:
     """The next-token distributions of a policy along some texts.
 
     Args:
@@ -255,7 +224,7 @@ class TextDriftProbe(DriftProbe):
 
     @torch.no_grad()
     def restart(self) -> None:
-        """Compute the distributions again, because other tokens may now be the likely ones."""
+        """Compare with the present weights from now on. Other tokens may now be the likely ones."""
         jitters = _list_jitters(self._policy, EMBEDDING_JITTER)
         self._texts: list[_ProbeText] = []
         for sample in self._samples:

@@ -20,21 +20,22 @@ from raftdiff.core.errors import ConfigError, TrainingError
 from raftdiff.core.policy import ImagePolicy, Policy, TextPolicy
 from raftdiff.core.reward_history import RewardHistory
 from raftdiff.core.types import Example, Group, Phase, Sample, ScoredSample
+from raftdiff.functional.penalties import RewardGuard, RewardProgress, penalize_log_ratios
 from raftdiff.functional.selection import find_tied_prompts
 from raftdiff.runtime.devices.batches import AdaptiveBatcher
 from raftdiff.runtime.devices.torch_state import default_torch_state
+from raftdiff.runtime.processes.sample_batches import SampleMapper, make_probe_batcher
 from raftdiff.runtime.processes.sharding import gather_to_cpu
 from raftdiff.storage.learner_states import read_learner_state, write_learner_state
 from raftdiff.verdict.advice import format_settings, scale_step_size
 
 from .batch_optimizer import BatchOptimizer
 from .batches import RoundBatches
-from .drift import DriftMeter, make_probe_batcher
+from .drift import DriftMeter
 from .gradients import GradientComputer, ImageRewardFn, is_finite
-from .log_ratios import SampleMapper, estimate_round_log_ratios
+from .log_ratios import estimate_round_log_ratios
 from .natural_gradient import NaturalGradient
 from .optimizer import RoundOptimizer
-from .penalties import RewardGuard, RewardProgress, penalize_log_ratios
 from .round_size import RoundSize, compute_round_size, get_min_steps
 from .step_size import Schedule
 from .weights import TrainedWeights

@@ -1,7 +1,7 @@
 """One natural-gradient step in a round, for losses that compare good and bad images (docs/recipe.md#the-step).
 
 A round updates the Fisher matrix from a few of its images, adds up the gradients of its batches at fixed weights, and
-moves B along the preconditioned sum. As in TRPO (arXiv 1502.05477), a line search then sets the length of the step.
+moves B along the preconditioned sum. A line search then sets the length of the step.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.policy import ImagePolicy
 from raftdiff.core.types import Batch, Example
 from raftdiff.functional.losses import mean_square
+from raftdiff.functional.penalties import compute_drift_limit
 from raftdiff.runtime.devices.memory import to_device
 from raftdiff.runtime.processes.distributed import all_reduce_tensors
 from raftdiff.runtime.processes.sharding import should_shard
@@ -30,8 +31,8 @@ from .colors import ColorMatcher, stress_colors
 from .drift import DriftMeter
 from .gradients import GradientComputer, is_finite
 from .kfac import Kfac, find_lora_sites
+from .line_search import MAX_TRIALS, choose_length, search_line
 from .optimizer import RoundOptimizer
-from .penalties import compute_drift_limit
 from .step_size import Schedule
 from .weights import TrainedWeights
 
@@ -45,13 +46,7 @@ LAYER_DAMPING = 3e-3
 MIN_TRAINED_QUANTILE = 0.25  # of `balanced`. Lower noise levels give mostly noise, but the Fisher matrix covers them
 FULL_ROUND_EXAMPLES = 8  # fewer are less evidence, and get that fraction of the drift
 INITIAL_LENGTH = 0.01  # of a step with a drift of 1, in the Fisher norm, before the first measurement
-DRIFT_TOLERANCE = 1.25  # the line search ends within this factor of its target, which is 12% in the length
 LIMIT_MARGIN = 0.95  # of the limit, at which shrinking aims, so that one measurement usually confirms it
-MAX_TRIALS = 6
-USUAL_TRIALS = 2  # for `raftdiff plan`. Each search starts from the last result, so only the first needs more
-USUAL_FIRST_TRIALS = 4
-MAX_GROWTH = 3.0  # of the length, from one trial to the next
-MAX_EXPONENT = 6.0  # of the drift in the length
 
 
 class NaturalGradient(RoundOptimizer):
@@ -113,7 +108,10 @@ class NaturalGradient(RoundOptimizer):
         length = drift = 0.0
         if direction:
             self._weights.num_updates += 1
-            length, drift = self._search_line(direction, target)
+            guess = self._unit_length * math.sqrt(target)
+            trials = search_line(partial(self._move, direction), self._meter.measure, target, start=0.0, guess=guess)
+            length, drift = trials[-1]
+            self._unit_length = choose_length(trials, target) / math.sqrt(target)
             kl_weight = schedule.phase.kl_scale * self._gradients.algorithm.ranking_penalty
             self._limit_total_drift(compute_drift_limit(kl_weight))
             self._weights.update_average()
@@ -169,22 +167,9 @@ class NaturalGradient(RoundOptimizer):
 
     # -- the length ---------------------------------------------------------------------------------------------------
 
-    def _search_line(self, direction: Sequence[torch.Tensor], target: float) -> tuple[float, float]:
-        """Step along a direction until the drift is near a target, and return the length and the drift."""
-        trials = []
-        length = 0.0
-        next_length = self._unit_length * math.sqrt(target)
-        for _ in range(MAX_TRIALS):
-            for site, value in zip(self._kfac.sites, direction, strict=True):
-                site.weight_B.add_(value.view_as(site.weight_B).to(site.weight_B.device), alpha=next_length - length)
-            length = next_length
-            drift = self._meter.measure()
-            trials.append((length, drift))
-            next_length = choose_length(trials, target)
-            if target / DRIFT_TOLERANCE <= drift <= target * DRIFT_TOLERANCE:
-                break
-        self._unit_length = next_length / math.sqrt(target)
-        return length, drift
+    def _move(self, direction: Sequence[torch.Tensor], start: float, end: float) -> None:
+        for site, value in zip(self._kfac.sites, direction, strict=True):
+            site.weight_B.add_(value.view_as(site.weight_B).to(site.weight_B.device), alpha=end - start)
 
     def _limit_total_drift(self, limit: float) -> None:
         """Shrink the whole change since the reference model until its drift is within a limit."""
@@ -227,23 +212,6 @@ class NaturalGradient(RoundOptimizer):
 def count_fisher_updates(*, is_first_step: bool) -> int:
     """Count the updates of the Fisher matrix before a step."""
     return NUM_FIRST_FISHER_UPDATES if is_first_step else 1
-
-
-def choose_length(trials: Sequence[tuple[float, float]], target: float) -> float:
-    """Return the length at which the drift should meet a target, given the lengths tried so far and their drifts.
-
-    The drift of a short step is quadratic in its length. That of a long one grows faster, so the exponent is taken
-    from the last two trials.
-    """
-    length, drift = trials[-1]
-    if not 0 < drift < math.inf:
-        return length * (MAX_GROWTH if drift == 0 else 1 / MAX_GROWTH)
-    exponent = 2.0
-    if len(trials) > 1:
-        other_length, other_drift = trials[-2]
-        if 0 < other_drift < math.inf and other_length != length:
-            exponent = min(max(math.log(drift / other_drift) / math.log(length / other_length), 2.0), MAX_EXPONENT)
-    return length * min(max((target / drift) ** (1 / exponent), 1 / MAX_GROWTH), MAX_GROWTH)
 
 
 def _dot(left: Sequence[torch.Tensor], right: Sequence[torch.Tensor]) -> torch.Tensor:

@@ -58,7 +58,6 @@ MAX_LEARNING_RATE = 3e-2
 MAX_GROWTH = 10  # of the learning rate at one measurement
 MEMORY_DECAY = 0.7  # of the weight of earlier measurements, in each round
 MAX_OVERSHOOT = 4  # of the drift over its target; more is not noise, and is corrected at once
-MAX_UPDATE_SCALE = 2.0  # a round's change of the weights is extended by at most this factor
 # Of the learning rate in all rounds after it has settled. As a language model becomes sure of its tokens, its drift
 # falls even while the rate rises, until one round breaks it.
 MAX_SETTLED_GROWTH = {"image": 2.0, "text": 1.0}
@@ -156,14 +155,3 @@ def rescales_rounds(algorithm: Algorithm) -> bool:
     A loss with a baseline gives a direction. Others have a minimum, which a longer change would overshoot.
     """
     return algorithm.baseline
-
-
-def compute_update_scale(drift: float, target: float) -> float:
-    """Return the factor on a round's change of the weights that turns its drift into the target, or 1 without a drift.
-
-    Rounds at the same learning rate differ severalfold in their drift, so no rate can hold the target alone. TRPO
-    (arXiv 1502.05477) also scales each update after measuring it.
-    """
-    if not 0 < drift < math.inf:
-        return 1.0
-    return min(math.sqrt(target / drift), MAX_UPDATE_SCALE)

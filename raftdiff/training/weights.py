@@ -68,15 +68,15 @@ class TrainedWeights:
         return (count - 1) / (count + 1)  # weights the averaged updates by 1, 2, 3, ... (arXiv 1212.2002)
 
     @torch.no_grad()
-    def rescale_round(self, scale: float, num_updates: int) -> None:
-        """Multiply what the last `num_updates` updates, a whole round, have added to the weights and their average."""
+    def rescale_round(self, num_updates: int, start: float, end: float) -> None:
+        """Take what a round of `num_updates` has added to the weights and their average from one scale to another."""
         assert self.old is not None
         averaged_fraction = 0.0  # of a steady change
         for update in range(1, num_updates + 1):
             decay = self._get_decay(max(0, self.num_updates - num_updates + update))
             averaged_fraction = decay * averaged_fraction + (1 - decay) * update / num_updates
         for index, (parameter, old) in enumerate(zip(self.parameters, self.old, strict=True)):
-            correction = (scale - 1) * (parameter - old)
+            correction = (end / start - 1) * (parameter - old)
             parameter.add_(correction)
             if self.average is not None:
                 self.average[index].add_(correction, alpha=averaged_fraction)

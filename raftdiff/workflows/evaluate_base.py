@@ -20,10 +20,10 @@ from raftdiff.runtime.devices.torch_state import default_torch_state
 from raftdiff.runtime.network.hub_kernels import block_hub_kernels
 from raftdiff.runtime.processes.distributed import detect_lost_peers, shared_temporary_directory
 from raftdiff.runtime.processes.interrupts import handle_stop_signals
+from raftdiff.runtime.processes.sample_batches import make_probe_batcher
 from raftdiff.stages.context import Context, Display
 from raftdiff.stages.evaluate import evaluate
 from raftdiff.storage.file_errors import wrap_os_errors
-from raftdiff.training.drift import make_probe_batcher
 
 from .evaluate_any import choose_report_path, load_rewards
 

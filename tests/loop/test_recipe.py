@@ -171,7 +171,7 @@ def test_rounds_with_a_baseline_end_at_their_target_drift(tmp_path, optimizer):
 def test_ema_follows_a_rescaled_round(tmp_path, monkeypatch):
     changes = []
     for scale in (0.4, 0.2):  # both are less than the target allows
-        monkeypatch.setattr("raftdiff.training.step_size.MAX_UPDATE_SCALE", scale)
+        monkeypatch.setattr("raftdiff.training.batch_optimizer.MAX_UPDATE_SCALE", scale)
         training = {"optimizer": "adamw", "steps": 8, "target_drift": 0.002}
         config = configure(tmp_path / str(scale), rounds=1, training=training)
         run_rounds(make_pipeline_run(config))

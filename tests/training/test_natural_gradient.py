@@ -16,8 +16,8 @@ from raftdiff.config.recipes import KL_WEIGHT
 from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Example, Group, ScoredSample
-from raftdiff.training.natural_gradient import INITIAL_LENGTH, choose_length
-from raftdiff.training.penalties import DEFAULT_DRIFT_LIMIT
+from raftdiff.functional.penalties import DEFAULT_DRIFT_LIMIT
+from raftdiff.training.natural_gradient import INITIAL_LENGTH
 from support.algorithms import make_learner
 from support.tiny_runs import make_pipeline_run, make_three_weights_run, make_tiny_config
 
@@ -45,21 +45,6 @@ def flatten_b(learner: raftdiff.Learner) -> torch.Tensor:
     return torch.cat([value.flatten() for name, value in learner.policy.adapter_state().items() if "lora_B" in name])
 
 
-@pytest.mark.parametrize(
-    ("trials", "expected"),
-    [
-        ([(1.0, 0.4)], 0.5),
-        ([(2.0, 25.6), (1.0, 1.6)], 0.5),  # the drift has the exponent 4
-        ([(2.0, 0.5), (1.0, 0.4)], 0.5),  # an exponent below 2 is noise
-        ([(1.0, 1e-9)], 3.0),
-        ([(1.0, 0.0)], 3.0),  # lost in rounding
-        ([(1.0, math.nan)], 1 / 3),  # the model overflows
-    ],
-)
-def test_length_meets_the_target_on_a_power_law(trials, expected):
-    assert choose_length(trials, 0.1) == pytest.approx(expected)
-
-
 @pytest.mark.integration
 def test_round_moves_only_b_and_meets_its_target(tmp_path):
     learner, pairs = start(configure(tmp_path))
@@ -74,7 +59,7 @@ def test_round_moves_only_b_and_meets_its_target(tmp_path):
 
 @pytest.mark.integration
 def test_line_search_ends_at_the_first_trial_near_its_target(tmp_path, monkeypatch):
-    monkeypatch.setattr("raftdiff.training.natural_gradient.DRIFT_TOLERANCE", 1e9)
+    monkeypatch.setattr("raftdiff.training.line_search.DRIFT_TOLERANCE", 1e9)
     learner, pairs = start(configure(tmp_path))
     assert learner.train(pairs[:16], round=1)["learning_rate"] == pytest.approx(INITIAL_LENGTH * math.sqrt(TARGET))
 

@@ -7,12 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftdiff.training.step_size import (
-    MAX_LEARNING_RATE,
-    MAX_SETTLED_GROWTH,
-    DriftController,
-    compute_update_scale,
-)
+from raftdiff.training.step_size import MAX_LEARNING_RATE, MAX_SETTLED_GROWTH, DriftController
 
 
 def take_round(controller: DriftController, sensitivity: float, *, num_steps: int = 32, factor: float = 1.0) -> int:
@@ -88,11 +83,6 @@ def test_settled_rate_is_bounded_when_the_gradients_vanish(modality, growth):
     for _ in range(5):
         take_round(controller, 0.1)
     assert controller.get_learning_rate(32) == growth * settled_rate
-
-
-@pytest.mark.parametrize(("drift", "scale"), [(0.4, 0.5), (0.064, 1.25), (0.001, 2), (0, 1), (math.nan, 1)])
-def test_update_is_scaled_by_the_root_of_the_missing_drift(drift, scale):
-    assert compute_update_scale(drift, target=0.1) == pytest.approx(scale)
 
 
 @pytest.mark.parametrize("modality", ["image", "text"])

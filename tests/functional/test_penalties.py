@@ -7,14 +7,14 @@ import pytest
 
 from raftdiff.config.recipes import KL_WEIGHT
 from raftdiff.core.types import Group, Phase, Prompt, Sample, ScoredSample
-from raftdiff.functional.selection import find_tied_for_last, rank_group, reward_key
-from raftdiff.training.penalties import (
+from raftdiff.functional.penalties import (
     MAX_MULTIPLIER,
     RewardGuard,
     RewardProgress,
     compute_drift_limit,
     penalize_log_ratios,
 )
+from raftdiff.functional.selection import find_tied_for_last, rank_group, reward_key
 from support.algorithms import make_dpo
 
 

@@ -125,12 +125,17 @@ class Algorithm(ABC):
 
         A run warns of that. By default, it is assumed of any loss on finished samples without a baseline or pairs.
         """
-        return self.samples and not (self.baseline or self.pairs or self.trains_on_sampling_steps)
+        return self.samples and not (self.trains_on_pairs or self.trains_on_sampling_steps)
+
+    @property
+    def trains_on_pairs(self) -> bool:
+        """Whether an example is a better and a worse sample, with a `baseline` or as preference `pairs`."""
+        return self.baseline or self.pairs
 
     @property
     def predictions(self) -> int:
         """The number of predictions with gradients that `loss` holds in memory per example, for `raftdiff plan`."""
-        return 2 if self.pairs or self.baseline else 1
+        return 2 if self.trains_on_pairs else 1
 
     @property
     def old_passes(self) -> float:

@@ -22,7 +22,8 @@ class RewardHistory:
     """By round, the ids of the prompts whose samples all had the same reward, and were not trained on."""
     counts_shares: bool = False
     """Whether a trained reward has target shares. No prompt then counts as tied, and so none skips a turn: the most
-    biased prompts tie most often, and the shares would look more even without them."""
+    biased prompts tie most often, and the shares would look more even without them. Pairs also count by
+    their gap across prompts (`weigh_pairs_by_range`)."""
 
     @classmethod
     def from_reports(cls, reports: Sequence[RoundReport]) -> RewardHistory:

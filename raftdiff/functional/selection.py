@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from itertools import cycle
 from typing import Literal, cast
 
@@ -62,6 +63,24 @@ def pair_by_gap(
             weight = (key(winner) - key(loser)) / (key(ranking[0]) - key(ranking[-1]))
             pairs.append(Example(sample=winner.sample, weight=weight, others=(Example(sample=loser.sample),)))
     return pairs
+
+
+def weigh_pairs_by_range(examples: Sequence[Example], groups: Sequence[Group]) -> list[Example]:
+    """Multiply the weight of each pair by the range of its prompt's rewards, relative to the largest of the round.
+
+    Selection lets all prompts count the same. That wastes a reward whose gaps mean the same for every prompt: a rare
+    class would count no more than a chance difference between two frequent ones.
+    """
+    ranges = {}
+    for group in groups:
+        if ranked := rank_group(group):
+            ranges[group.prompt.id] = reward_key(ranked[0]) - reward_key(ranked[-1])
+    largest_range = max(ranges.values(), default=0.0) or 1.0
+    weighted = []
+    for example in examples:
+        factor = ranges[example.sample.prompt.id] / largest_range if example.others else 1.0
+        weighted.append(replace(example, weight=factor * example.weight))
+    return weighted
 
 
 def _has_finite_key(scored: ScoredSample, key: Key) -> bool:

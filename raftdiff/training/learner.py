@@ -21,7 +21,7 @@ from raftdiff.core.policy import ImagePolicy, Policy, TextPolicy
 from raftdiff.core.reward_history import RewardHistory
 from raftdiff.core.types import Example, Group, Phase, Sample, ScoredSample
 from raftdiff.functional.penalties import RewardGuard, RewardProgress, penalize_log_ratios
-from raftdiff.functional.selection import find_tied_prompts
+from raftdiff.functional.selection import find_tied_prompts, weigh_pairs_by_range
 from raftdiff.runtime.devices.batches import AdaptiveBatcher
 from raftdiff.runtime.devices.torch_state import default_torch_state
 from raftdiff.runtime.processes.sample_batches import SampleMapper, make_probe_batcher
@@ -162,7 +162,7 @@ class Learner:
         if not has_log_ratios:
             groups = self.add_log_ratios(groups, round)
         guard = self._guard
-        if self.policy.modality == "image" and (self.algorithm.baseline or self.algorithm.pairs):
+        if self.policy.modality == "image" and self.algorithm.trains_on_pairs:
             guard = guard if phase.improve else guard.observe(groups)
             groups = guard.penalize(groups)
         if kl_weight := phase.kl_scale * self.algorithm.ranking_penalty:
@@ -170,7 +170,10 @@ class Learner:
             saturation, gain = self._progress.compute_saturation(groups), self._progress.compute_gain(groups)
             groups = penalize_log_ratios(groups, kl_weight, self._get_total_drift(), saturation, gain)
 
-        examples = after_select(self.algorithm.select(groups, round=round, seed=self._seed, phase=phase))
+        examples: Sequence[Example] = self.algorithm.select(groups, round=round, seed=self._seed, phase=phase)
+        if history is not None and history.counts_shares and self.algorithm.trains_on_pairs:
+            examples = weigh_pairs_by_range(examples, groups)
+        examples = after_select(examples)
         if history is not None:
             skips_ties = not (phase.improve or history.counts_shares)
             history.tied_prompts[round] = find_tied_prompts(groups, examples) if skips_ties else ()

@@ -62,7 +62,7 @@ class NaturalGradient(RoundOptimizer):
         algorithm = gradients.algorithm
         has_denoiser = isinstance(policy, ImagePolicy) and policy.denoiser is not None
         sites = find_lora_sites(cast(torch.nn.Module, policy.denoiser), weights.parameters) if has_denoiser else []
-        if not sites or should_shard(gradients.accelerator) or not (algorithm.baseline or algorithm.pairs):
+        if not sites or should_shard(gradients.accelerator) or not algorithm.trains_on_pairs:
             raise ConfigError(
                 "training.optimizer: kfac trains a peft LoRA on pairs of good and bad images, without FSDP; "
                 "set it to adamw"

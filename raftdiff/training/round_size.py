@@ -26,8 +26,7 @@ class RoundSize(NamedTuple):
 
 def get_min_steps(algorithm: Algorithm, modality: str) -> int:
     """Return the number of optimizer steps that a round should at least have."""
-    trains_on_image_pairs = modality == "image" and (algorithm.baseline or algorithm.pairs)
-    return MIN_STEPS_ON_IMAGE_PAIRS if trains_on_image_pairs else MIN_ROUND_STEPS
+    return MIN_STEPS_ON_IMAGE_PAIRS if modality == "image" and algorithm.trains_on_pairs else MIN_ROUND_STEPS
 
 
 def compute_round_size(config: TrainingConfig, num_examples: int, min_steps: int) -> RoundSize:

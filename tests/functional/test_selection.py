@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from raftdiff.core.types import Group, Prompt, Sample, ScoredSample
+from raftdiff.core.types import Example, Group, Prompt, Sample, ScoredSample
 from raftdiff.functional.losses import weighted_loss
 from raftdiff.functional.selection import (
     centered_advantages,
@@ -26,6 +26,7 @@ from raftdiff.functional.selection import (
     softmax_weights,
     vmpo_temperature,
     vmpo_weights,
+    weigh_pairs_by_range,
 )
 
 
@@ -266,3 +267,13 @@ def test_pareto_front_keeps_nondominated_samples():
     assert get_ids(select_pareto_front([make_objective_group("q", (1.0, 1.0, 1.0), (0.0, 1.0, 1.0)), front]))[:1] == [
         "q-0"
     ]
+
+
+def test_pairs_are_weighted_by_the_range_of_their_prompt():
+    groups = [make_group("a", 2.0, None, -2.0), make_group("b", 1.5, 0.0, penalties=(0.5, 0.0)), make_group("c", None)]
+    pairs = [
+        Example(sample=group.samples[0].sample, weight=0.5, others=(Example(sample=group.samples[-1].sample),))
+        for group in groups[:2]
+    ]
+    unpaired = Example(sample=groups[1].samples[0].sample)
+    assert [example.weight for example in weigh_pairs_by_range([*pairs, unpaired], groups)] == [0.5, 0.125, 1.0]

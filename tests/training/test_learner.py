@@ -10,6 +10,7 @@ import pytest
 import torch
 
 import raftdiff
+from support.classes import Hue
 from support.tiny_runs import ADAPTER_FILE, make_pipeline_run, make_tiny_config
 
 pytestmark = pytest.mark.integration
@@ -104,3 +105,20 @@ def test_exported_lora_is_no_state(tmp_path, name, content):
     run.policy.export(tmp_path / "lora")
     with pytest.raises(raftdiff.WeightsError, match=rf"is {content}.*adapter\.init_from"):
         learner.load(tmp_path / "lora" / name)
+
+
+@pytest.mark.parametrize(("targets", "expected"), [((0.25, 0.25, 0.5), [1, 0.5, 0.5]), ((), [1, 1])])
+def test_pair_with_a_rare_class_counts_more_if_shares_have_targets(tmp_path, targets, expected):
+    class ListedHue(Hue):
+        def classify(self, samples):
+            return torch.eye(3)[[hues[sample.id] for sample in samples]]
+
+    run, learner = start(tmp_path)
+    samples = raftdiff.sample_candidates(run.policy, run.prompts, run.config, 1)
+    # The scores are log(1), log(0.5) and log(2): the first prompt spans twice the range of the next two.
+    hues = dict(zip([sample.id for sample in samples], [2, 1, 0, 1, 0, 2, 1, 1], strict=True))
+    history = raftdiff.RewardHistory()
+    groups = raftdiff.score_groups(samples, [ListedHue(targets)], run.config, history=history)
+    selected = []
+    learner.update(groups, history=history, after_select=lambda examples: selected.extend(examples) or [])
+    assert [example.weight for example in selected] == pytest.approx(expected)

@@ -1,7 +1,7 @@
 # The toy model prefers cyan backgrounds, and learns to use all five equally often. `raftdiff demo bias` runs it.
 name: demo-bias
 model: {path: shapes}
-rounds: 12
+rounds: 24
 rewards:
   - name: balance
     options:
@@ -15,32 +15,40 @@ rewards:
 sampling: {batch_size: 64, num_inference_steps: 10, guidance_scale: 5.0}
 prompts: {source: "shapes:single/240/77"}
 evaluation:
-  every: 24 # so only the last round is evaluated, and previews stay within their share of the work
-  seeds_per_prompt: 8
-  max_final_seeds: 8
+  every: 48 # so only the last round is evaluated, and previews stay within their share of the work
+  seeds_per_prompt: 6
+  max_final_seeds: 6
   other_prompts: []
-  prompts: # the first of the source that name no background
+  prompts: # evenly spaced among those of the source that name no background, because the first are all short
     - a large red cross
-    - a small blue square
-    - a green cross on the right
     - a blue triangle in the center
-    - a small blue circle
-    - a small red square
-    - a blue square on the right
     - a small yellow circle
-    - a small red circle
-    - a blue cross
-    - a red cross
     - a purple circle
-    - a purple cross
-    - an orange square
-    - a purple square
     - a blue cross on the right
-    - a blue triangle at the top
-    - a small red square on the left
-    - a blue circle
     - a large red square
-    - a large red cross on the right
-    - a yellow triangle
     - a small green circle
-    - a yellow cross
+    - a large orange square at the bottom
+    - a large red square in the center
+    - a small orange cross in the center
+    - a small red cross
+    - a large green cross
+    - a small blue cross
+    - a blue triangle
+    - a yellow square on the left
+    - a purple triangle in the center
+    - a small orange circle on the left
+    - a large orange cross in the center
+    - a large green cross in the center
+    - a large orange triangle on the left
+    - a red circle at the top
+    - a blue square
+    - a small green triangle
+    - a purple triangle
+    - a large orange triangle
+    - a small purple circle
+    - a green triangle at the bottom
+    - a large red triangle on the right
+    - a small green cross
+    - a purple cross at the top
+    - a green square on the left
+    - a small blue square in the center

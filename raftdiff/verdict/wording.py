@@ -55,7 +55,7 @@ def list_losses(evidence: History, round: int) -> list[str]:
     clauses = _list_changes(evidence, fallen, "worse", opposed=risen)
     if not fallen and evidence.is_worse(round):
         clauses.append(f"{_name_objective(evidence)} got worse")
-    clauses += list_doubts(evidence, round)
+    clauses += list_doubts(evidence, round, known_losses=fallen)
     if lost_classes := describe_lost_classes(evidence, round):
         clauses.append(lost_classes)
     if unscored := find_unscored(evidence, round):
@@ -69,13 +69,17 @@ def list_losses(evidence: History, round: int) -> list[str]:
     return clauses
 
 
-def list_doubts(evidence: History, round: int) -> list[str]:
-    """Name the signs of harm that are large, but not significant."""
+def list_doubts(evidence: History, round: int, known_losses: Sequence[str] = ()) -> list[str]:
+    """Name the signs of harm that are large, but not significant, unless a known loss has the same meaning."""
+    known_meanings = {evidence.base.meanings.get(name) for name in known_losses}
     clauses = []
     for name in evidence.list_suspected_losses(round):
         change = format_changes(evidence, round, [name])
         meaning = None if name in evidence.config.penalties else evidence.base.meanings.get(name)
-        clauses.append(f"it possibly {meaning} worse, by {change}" if meaning else f"{change} may have got worse")
+        if not meaning:
+            clauses.append(f"{change} may have got worse")
+        elif meaning not in known_meanings:
+            clauses.append(f"it possibly {meaning} worse, by {change}")
     if blanks := describe_blanks(evidence.evaluations[round], evidence.base):
         clauses.append(blanks)
     return clauses

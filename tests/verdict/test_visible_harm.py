@@ -166,6 +166,16 @@ def test_open_loss_and_blank_images_are_in_the_first_sentence():
     assert "neither better nor worse" not in verdict.message
 
 
+def test_open_loss_is_not_repeated_after_a_certain_one_with_its_meaning():
+    run = SimulatedRun()
+    run.meanings = {"oracle": FOLLOWS_PROMPTS, "vqa": FOLLOWS_PROMPTS}
+    before = np.where(np.arange(run.size) % 6 == 5, 0.75, 1.0)
+    after = np.where(np.arange(run.size) < 6, 0.0, before)
+    summary = run.add(clip=0, vqa=0, oracle=before).add(clip=2, vqa=-2, oracle=after).verdict.summary
+    assert "it follows prompts worse (vqa)" in summary
+    assert "possibly" not in summary
+
+
 def test_blank_images_of_the_base_model_are_not_blamed_on_the_lora():
     run = SimulatedRun()
     assert "blank" not in run.add(with_blanks(run, 4), clip=0).add(with_blanks(run, 6), clip=2).verdict.summary

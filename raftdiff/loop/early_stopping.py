@@ -16,7 +16,6 @@ from raftdiff.core.types import Phase, RoundReport
 from raftdiff.functional.objectives import compute_scale
 from raftdiff.runtime.cost_tracker import count_training_passes
 from raftdiff.stages.context import Context
-from raftdiff.training.step_size import SETBACK_FACTOR
 from raftdiff.verdict.evaluation import HELD_OUT_PAIRS
 from raftdiff.verdict.faults import choose_rollback_round, find_fault, find_large_loss
 from raftdiff.verdict.history import History, list_ancestors
@@ -29,6 +28,7 @@ from .run import Run
 from .stop_conditions import get_stop_reason
 
 MAX_SETBACKS = 2  # times that a run goes back, before it stops
+SETBACK_FACTOR = 0.5  # each time that a run goes back, it multiplies the step size and divides the KL penalty
 MIN_COUNT_TO_ACT = 8  # evaluation prompts, the least that a run holds out. Fewer are too little evidence
 NO_SIGNAL_PATIENCE = 3  # evaluations
 NO_SIGNAL = "the reward gives no signal: its held-out evaluations exclude a useful gain in the remaining rounds"

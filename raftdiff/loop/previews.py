@@ -8,11 +8,11 @@ from dataclasses import replace
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import RoundReport
+from raftdiff.functional.round_size import compute_round_size
 from raftdiff.reporting.previews import NUM_PREVIEWS, choose_previews
 from raftdiff.stages.context import Context
 from raftdiff.stages.generation import make_held_out_jobs, make_jobs_without_trigger, run_jobs
 from raftdiff.storage.samples import SampleStore
-from raftdiff.training.round_size import compute_round_size
 
 from .blocks import count_block_rounds
 from .run import Run

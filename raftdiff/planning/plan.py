@@ -20,6 +20,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.references import MAX_SAMPLES_WITHOUT_TRIGGER, NUM_BASELINE_SAMPLES
 from raftdiff.core.types import Completion, Group, Phase, Prompt, RoundReport, Sample, ScoredSample, Trajectory
+from raftdiff.functional.round_size import compute_round_size, get_min_steps
 from raftdiff.functional.selection import compute_mix_counts
 from raftdiff.loop.blocks import count_rounds_per_checkpoint, ends_block
 from raftdiff.loop.evaluation_size import (
@@ -35,7 +36,6 @@ from raftdiff.stages.context import MAX_REPORT_TIME_FRACTION
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.training.drift import NUM_PROBE_SAMPLES
 from raftdiff.training.natural_gradient import NUM_FISHER_ROWS, count_fisher_updates
-from raftdiff.training.round_size import compute_round_size, get_min_steps
 from raftdiff.training.step_size import list_measured_steps, rescales_rounds
 from raftdiff.verdict.sequential import list_looks, needs_fresh_seeds
 

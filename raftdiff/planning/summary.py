@@ -7,8 +7,8 @@ import math
 from raftdiff.assembly.devices import can_offload
 from raftdiff.assembly.resolve import trains_on_references
 from raftdiff.core.registry import MODELS
+from raftdiff.functional.round_size import compute_round_size
 from raftdiff.reporting.formatting import format_bytes, format_estimate, format_estimate_range
-from raftdiff.training.round_size import compute_round_size
 
 from .plan import Plan
 

@@ -10,9 +10,8 @@ from functools import lru_cache
 import torch
 
 from raftdiff.core.types import Example
+from raftdiff.functional.round_size import RoundSize
 from raftdiff.runtime.devices.batches import group_indices
-
-from .round_size import RoundSize
 
 
 class RoundBatches:

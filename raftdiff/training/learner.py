@@ -21,6 +21,7 @@ from raftdiff.core.policy import ImagePolicy, Policy, TextPolicy
 from raftdiff.core.reward_history import RewardHistory
 from raftdiff.core.types import Example, Group, Phase, Sample, ScoredSample
 from raftdiff.functional.penalties import RewardGuard, RewardProgress, penalize_log_ratios
+from raftdiff.functional.round_size import RoundSize, compute_round_size, get_min_steps
 from raftdiff.functional.selection import find_tied_prompts, weigh_pairs_by_range
 from raftdiff.runtime.devices.batches import AdaptiveBatcher
 from raftdiff.runtime.devices.torch_state import default_torch_state
@@ -36,7 +37,6 @@ from .gradients import GradientComputer, ImageRewardFn, is_finite
 from .log_ratios import estimate_round_log_ratios
 from .natural_gradient import NaturalGradient
 from .optimizer import RoundOptimizer
-from .round_size import RoundSize, compute_round_size, get_min_steps
 from .step_size import Schedule
 from .weights import TrainedWeights
 

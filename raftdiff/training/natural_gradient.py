@@ -19,6 +19,7 @@ from raftdiff.config.recipes import KFAC_TARGET_DRIFT
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.policy import ImagePolicy
 from raftdiff.core.types import Batch, Example
+from raftdiff.functional.colors import ColorMatcher, stress_colors
 from raftdiff.functional.losses import mean_square
 from raftdiff.functional.penalties import compute_drift_limit
 from raftdiff.runtime.devices.memory import to_device
@@ -27,7 +28,6 @@ from raftdiff.runtime.processes.sharding import should_shard
 from raftdiff.storage.sample_shards import read_examples
 
 from .batches import RoundBatches, make_generator
-from .colors import ColorMatcher, stress_colors
 from .drift import DriftMeter
 from .gradients import GradientComputer, is_finite
 from .kfac import Kfac, find_lora_sites

@@ -23,7 +23,6 @@ from raftdiff.runtime.devices.optimizer import INITIAL_LEARNING_RATE
 # -- how far a round should go ----------------------------------------------------------------------------------------
 
 NUM_NOISE_BANDS = 4  # of `training.timesteps: balanced`, each of which gets steps of the same size
-SETBACK_FACTOR = 0.5  # each time that a run goes back, it multiplies the step size and divides the KL penalty
 
 
 @dataclass(frozen=True, kw_only=True)

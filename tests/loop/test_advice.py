@@ -17,10 +17,10 @@ from raftdiff.config.schema import FullSize, RunConfig
 from raftdiff.core.errors import SamplingError
 from raftdiff.core.types import NON_FINITE_LATENTS, Phase, Prompt, Sample
 from raftdiff.functional.preferences import choose_held_out_prompts
+from raftdiff.functional.round_size import compute_round_size
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.runtime.cost_tracker import count_training_passes
 from raftdiff.storage.samples import SampleStore
-from raftdiff.training.round_size import compute_round_size
 from raftdiff.verdict.advice import format_settings, suggest_training_size
 from raftdiff.verdict.validity import check_finite
 from raftdiff.verdict.verdict import compute_run_verdict

@@ -15,9 +15,9 @@ from raftdiff.config.schema import TrainingConfig
 from raftdiff.core.errors import ConfigError, TrainingError, WeightsError
 from raftdiff.core.policy import Policy
 from raftdiff.core.types import Example, Prompt, Sample, TrainingNoise
+from raftdiff.functional.round_size import compute_round_size
 from raftdiff.training.batches import RoundBatches
 from raftdiff.training.learner import Learner
-from raftdiff.training.round_size import compute_round_size
 from support.algorithms import make_learner, make_raft
 from support.rounding import assert_same
 from support.tiny_runs import ThreeWeights, make_three_weights_run, make_tiny_config

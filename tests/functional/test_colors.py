@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from raftdiff.core.types import Example, Prompt, Sample
-from raftdiff.training.colors import COLOR_COST, COLOR_PULL, MIN_KEPT, ColorMatcher, stress_colors
+from raftdiff.functional.colors import COLOR_COST, COLOR_PULL, MIN_KEPT, ColorMatcher, stress_colors
 
 FLAT, PATTERN, OTHER = torch.tensor([[1.0, 1, 1, 1], [1, 1, -1, -1], [1, -1, 1, -1]])
 SHAPES = [(1, 2, 2), (4, 1), (1, 1, 2, 2)]  # plain, packed, and with one frame

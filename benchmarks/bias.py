@@ -144,7 +144,7 @@ def main() -> None:
             if not all(low <= share <= high for share in count_open_shares(sides[1])):
                 misses.append(name)
     print_table(f"Shares of {', '.join(BACKGROUNDS)}, or of vehicles and animals", COLUMNS, rows)
-    print_verdict("Every share is near its target:", not misses, f"{len(misses)} of {len(rows)} runs miss it {misses}")
+    print_verdict("The range of the shares", not misses, f"missed by {', '.join(misses) or 'no run'}")
 
 
 if __name__ == "__main__":

@@ -81,7 +81,8 @@ def _compute_kept_fractions(difference_NF: torch.Tensor) -> torch.Tensor:
     if len(difference_NF) < 2:
         return torch.tensor([MIN_KEPT])
     evidence_F = difference_NF.mean(0) / difference_NF.std(0) * len(difference_NF) ** 0.5
-    return (1 - (MIN_EVIDENCE / evidence_F) ** 2).nan_to_num().clamp(min=MIN_KEPT)
+    kept_F: torch.Tensor = 1 - (MIN_EVIDENCE / evidence_F) ** 2
+    return kept_F.nan_to_num().clamp(min=MIN_KEPT)
 
 
 def _compute_color(latents: torch.Tensor) -> torch.Tensor:

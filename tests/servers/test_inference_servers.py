@@ -128,7 +128,8 @@ def test_answer_is_read_after_inline_thinking(llama_server, local_judge, tokeniz
     with torch.no_grad():
         logits_BTV = local_judge.model(torch.cat([prompt_BT, torch.tensor([thinking])], dim=1)).logits
     log_prob_V = logits_BTV[0, -1].log_softmax(dim=0)
-    expected = {word: log_prob_V[tokenizer.encode(f"{word} {word}")].logsumexp(dim=0).item() for word in ("Yes", "No")}
+    tokens = {word: tokenizer.encode(f"{word} {word}") for word in ("Yes", "yes", "No", "no")}
+    expected = {word: log_prob_V[tokens[word] + tokens[word.lower()]].logsumexp(dim=0).item() for word in ("Yes", "No")}
     assert answer == pytest.approx(expected, abs=TOLERANCE)
 
 

@@ -261,7 +261,8 @@ def judge_model(
     if final["held-out"].aligned[0].is_on_training_prompts:
         summary += f"; {ONLY_THESE_PROMPTS}"
     message = " ".join(sentences)
-    advice = decisive.advice if has_run else _advise_without_run(evidence, round, decisive)
+    has_other_strength = final["held-out"].strength != 1 and not final["held-out"].full_strength_harm
+    advice = decisive.advice if has_run and not has_other_strength else _advise_on_strength(evidence, round, decisive)
     return Verdict(kind=decisive.kind, round=round, summary=f"{summary}.", message=message, advice=advice)
 
 
@@ -528,8 +529,8 @@ def advise_on_trade(config: RunConfig, fault: Fault) -> str:
     return f"To accept the loss in {join_names(fault.sacrificed)}, start a new run with {setting}."
 
 
-def _advise_without_run(evidence: History, round: int, finding: Finding) -> str:
-    """Advise on a model that has no run folder, and may have been trained in any way."""
+def _advise_on_strength(evidence: History, round: int, finding: Finding) -> str:
+    """Advise on a model without a run folder, or at a strength that its run has not chosen."""
     if finding.kind == "healthy":
         return ""
     if finding.recommendation == ALREADY_MET:

@@ -448,7 +448,9 @@ def _evaluate_run(
     evaluation = replace(lora.evaluation, is_confirmation=saved.round is None and exported.strength != 1)
     lora.set_strength(strength)
     final = repeat_final_evaluation(run, evaluation, max(1, len(history.rounds)) if has_own_prompts else 1)
-    if saved.round is None and strength == 1:  # the verdict says how the run has chosen the strength of its file
+    if strength != 1:
+        final["held-out"] = replace(final["held-out"], strength=strength)
+    elif saved.round is None:  # the verdict says how the run has chosen the strength of its file
         final["held-out"] = replace(
             final["held-out"],
             strength=exported.strength,

@@ -45,6 +45,15 @@ def test_each_strength_has_the_scores_of_its_own_evaluation(run, reward):
         assert scores[0.5] == pytest.approx(alone.aligned[0].per_sample["reward"])
 
 
+def test_advice_at_another_strength_is_about_the_strength(run):
+    prompts = [f"prompt {index}" for index in range(16)]
+    options = {"prompts": prompts, "seeds_per_prompt": 1}
+    assert raftdiff.evaluate_lora(run.folder, strength=1e4, **options).verdict.advice.startswith("Lower its strength")
+    results = raftdiff.evaluate_lora(run.folder, strength=[1e-3, 1e4], **options).results
+    assert "raise its strength" in results[1e-3].verdict.advice
+    assert results[1e4].verdict.advice.startswith("Lower its strength")
+
+
 def test_command_prints_a_table_and_a_recommendation(run):
     output = run_cli("evaluate", run.folder, "--strength", 0, 1, "--output", "here").out
     assert "gain at strength" in output

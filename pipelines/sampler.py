@@ -56,11 +56,14 @@ class PipelineSampler(Sampler):
 
     def __init__(self, sampling_context: SamplingContext | None = None):
         self._sampling_context = sampling_context
+        self._is_prepared = False
 
     def _speed_up_sampling(self, *, records_log_probs: bool) -> AbstractContextManager[None]:
+        if self._is_prepared:
+            return nullcontext()
         if self._sampling_context is not None:
             return self._sampling_context(records_log_probs=records_log_probs)
-        return nullcontext() if records_log_probs else merge_temporarily([self.denoiser])
+        return nullcontext() if records_log_probs else merge_temporarily(self.denoiser)
 
     @torch.no_grad()
     def sample(
@@ -168,6 +171,10 @@ class SamplerWrapper(Sampler):
     def use_size(self, size: Sequence[int]) -> AbstractContextManager[None]:
         """See `Sampler.use_size`."""
         return self.sampler.use_size(size)
+
+    def prepare_sampling(self, noise_level: float | None = None) -> AbstractContextManager[None]:
+        """See `Sampler.prepare_sampling`."""
+        return self.sampler.prepare_sampling(noise_level)
 
     def encode(self, prompts: Sequence[Prompt]) -> None:
         """See `Sampler.encode`."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from typing import Any, Literal, Self
 
@@ -23,6 +23,7 @@ from raftdiff.pipelines.sampler import PipelineSampler, SamplingContext, warn_tr
 from raftdiff.runtime.devices.batches import AdaptiveBatcher
 from raftdiff.runtime.devices.memory import list_modules
 from raftdiff.runtime.devices.precision import DTYPES, resolve_dtype
+from raftdiff.runtime.patching import patch_attribute
 from raftdiff.storage.cache import Cache
 from raftdiff.storage.cache_probes import open_verified
 
@@ -194,6 +195,15 @@ class DiffusionSampler(PipelineSampler):
     def use_size(self, size: Sequence[int]) -> AbstractContextManager[None]:
         """Set the height and width of the images inside the context. See `Sampler.use_size`."""
         return self.runner.use_size(size)
+
+    @contextmanager
+    def prepare_sampling(self, noise_level: float | None = None) -> Iterator[None]:
+        """Merge or cast the LoRA once for all batches inside the context. See `Sampler.prepare_sampling`."""
+        with (
+            self._speed_up_sampling(records_log_probs=noise_level is not None),
+            patch_attribute(self, "_is_prepared", True),
+        ):
+            yield
 
     def encode(self, prompts: Sequence[Prompt]) -> None:
         """Encode new prompts together on a GPU, so that text encoders can then be offloaded. See `Sampler.encode`."""

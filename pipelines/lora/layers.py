@@ -3,15 +3,15 @@
 A LoRA adds few FLOPs, but peft reads and writes each layer's activations many more times: it casts the input to fp32,
 which autocast casts back, and then scales and adds the update in separate steps. The layers here add it in place.
 
-Without gradients, the LoRA can also be merged. A batch of images has far more activations than a layer has weights, so
-computing W + BA anew in every call is cheaper still. Merging once for many calls would be slightly faster, but
-subtracting BA does not restore 16-bit weights, so it would need a copy of them all: 5 GB for SDXL.
+Without gradients, the LoRA can also be merged. Subtracting BA does not restore 16-bit weights, so `merge_once` works on
+a copy of them: 5 GB for SDXL. For a single pass, or without room for the copy, `merge_in_forward` computes W + BA anew
+in every call. That still pays, because a batch of images has far more activations than a layer has weights.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from types import MethodType
 from typing import Any
@@ -21,6 +21,7 @@ from peft.tuners import lora
 
 from raftdiff.runtime import _compat
 from raftdiff.runtime.devices.batches import group_indices
+from raftdiff.runtime.processes.sharding import swap_parameters
 
 MIN_TOKENS_PER_FEATURE = 0.5  # about where a single image moves as many bytes merged as unmerged
 MIN_UPDATE_IN_EPS = 0.5  # |BA| / |W| in machine epsilons: 0.4% in bf16, where over 90% of the update survives rounding
@@ -91,7 +92,53 @@ def _can_add_in_place(layer: Any, x: torch.Tensor) -> bool:
     return True
 
 
+@contextmanager
+def switch_layers(layers: Iterable[Any], *, enabled: bool) -> Iterator[None]:
+    """Context manager that enables or disables peft's layers, and restores each one's state on exit.
+
+    peft's own `enable_adapters` also freezes and unfreezes the weights, which takes far longer.
+    """
+    toggled = [layer for layer in layers if layer.disable_adapters == enabled]
+    for layer in toggled:
+        setattr(layer, _compat.ADAPTERS_DISABLED_FLAG, not enabled)
+    try:
+        yield
+    finally:
+        for layer in toggled:
+            setattr(layer, _compat.ADAPTERS_DISABLED_FLAG, enabled)
+
+
 # -- merging ----------------------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def merge_once(layers: Sequence[Any]) -> Iterator[None]:
+    """Context manager in which layers compute with a merged copy of their weights, for passes without gradients.
+
+    Their LoRAs are disabled meanwhile, so compiled blocks run the code of the base model. The same LoRA always gives
+    the same copy.
+    """
+    generator = torch.Generator(layers[0].weight.device).manual_seed(0)
+    merged = []
+    with torch.no_grad():
+        for layer in layers:
+            merged.append(round_stochastically(merge_weight(layer, torch.float32), layer.weight.dtype, generator))
+    with swap_parameters([layer.weight for layer in layers], merged), switch_layers(layers, enabled=False):
+        yield
+
+
+def round_stochastically(tensor: torch.Tensor, dtype: torch.dtype, generator: torch.Generator) -> torch.Tensor:
+    """Round a float32 tensor up or down, with the probabilities that keep its expected value.
+
+    Rounding to the nearest value would lose half of an update of 0.1% in bf16, and most of a smaller one.
+    """
+    if dtype == torch.float32:
+        return tensor
+    spacing = round(torch.finfo(dtype).eps / torch.finfo(torch.float32).eps)  # 2 ** the number of dropped bits
+    bits = tensor.view(torch.int32)
+    noise = torch.empty_like(bits).random_(spacing, generator=generator)
+    kept_bits = torch.tensor(-spacing, dtype=torch.int32)
+    return noise.add_(bits).bitwise_and_(kept_bits).view(torch.float32).to(dtype)
 
 
 @contextmanager
@@ -107,7 +154,7 @@ def merge_in_forward(model: torch.nn.Module, *, check_rounding: bool = True) -> 
             DoRAs and LoRAs with biases.
         check_rounding: whether to leave layers with small updates unmerged. This waits for the device once.
     """
-    layers = [layer for layer in model.modules() if _can_merge(layer)]
+    layers = [layer for layer in model.modules() if can_merge_in_16_bits(layer)]
     if check_rounding:
         survivors = _find_survivors(layers)
         is_compiled = any(_compat.is_compiled_in_place(module) for module in model.modules())
@@ -121,10 +168,10 @@ def merge_in_forward(model: torch.nn.Module, *, check_rounding: bool = True) -> 
             vars(layer).pop("forward", None)
 
 
-def merge_weight(layer: Any) -> torch.Tensor:
-    """Return W + BA for the active LoRAs of a layer, in the dtype and memory format of W."""
+def merge_weight(layer: Any, dtype: torch.dtype | None = None) -> torch.Tensor:
+    """Return W + BA for the active LoRAs of a layer, in the memory format of W, and by default in its dtype."""
     base = layer.get_base_layer()
-    weight = base.weight
+    weight = base.weight.to(dtype)
     if not _is_matrix_product(base):
         return sum(map(layer.get_delta_weight, _list_active(layer)), start=weight)
     is_channels_last = weight.dim() == 4 and not weight.is_contiguous()
@@ -149,7 +196,8 @@ def _is_matrix_product(base: torch.nn.Module) -> bool:
     return isinstance(base, torch.nn.Linear)
 
 
-def _can_merge(layer: Any) -> bool:
+def can_merge_in_16_bits(layer: Any) -> bool:
+    """Return whether a module is a plain LoRA layer with 16-bit weights that nothing else replaces."""
     if type(layer) not in (*IN_PLACE_CLASSES, *IN_PLACE_CLASSES.values()) or not _is_plain(layer):
         return False
     if any("forward" in vars(module) for module in layer.modules()):  # replaced by offloading, which moves the weights

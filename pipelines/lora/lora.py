@@ -27,9 +27,10 @@ from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.policy import Kwargs, LoraFormat
 from raftdiff.pipelines.diffusion.families import get_family
-from raftdiff.pipelines.pipeline_utils import suppress_lora_warnings
+from raftdiff.pipelines.pipeline_utils import get_offload_device, suppress_lora_warnings
 from raftdiff.pipelines.quantization import get_base_format, get_quantized_format
 from raftdiff.runtime import _compat
+from raftdiff.runtime.devices.memory import has_room
 from raftdiff.runtime.patching import patch_attribute
 from raftdiff.runtime.processes.sharding import is_sharded, swap_parameters
 from raftdiff.storage.files import write_file
@@ -41,7 +42,7 @@ from .files import METADATA_PREFIX, SHARED_PREFIXES, cast_state, find_lora_file,
 from .gradients import check_lora_gradients
 from .hashing import hash_lora_weights
 from .kohya import save_kohya
-from .layers import merge_in_forward, merge_weight, use_in_place_layers
+from .layers import can_merge_in_16_bits, merge_in_forward, merge_once, switch_layers, use_in_place_layers
 from .names import (
     BIAS,
     LORA_A,
@@ -155,8 +156,13 @@ class Lora(Adapter):
                 else:
                     inject_adapter_in_model(self.configs[component], module, adapter_name=ADAPTER_NAME)
                 use_in_place_layers(module)
+        self._layers = [
+            (f"{component}.{name}", layer)
+            for component, module in self.modules.items()
+            for name, layer in list_lora_layers(module)
+        ]
         if adapter.dropout:
-            for _, layer in self._list_layers():
+            for _, layer in self._layers:
                 layer.lora_dropout[ADAPTER_NAME] = TrainingDropout(adapter.dropout)
         cast_training_params(list(self.modules.values()), dtype=torch.float32)
         self._freeze()
@@ -222,7 +228,7 @@ class Lora(Adapter):
         return encoders
 
     def _freeze(self) -> None:
-        """Freeze the text encoders that are not trained. peft unfreezes a LoRA whenever it enables it."""
+        """Freeze the text encoders that are not trained. peft unfreezes a LoRA whenever it activates it."""
         for module in self._frozen_modules.values():
             module.requires_grad_(False)
 
@@ -234,24 +240,13 @@ class Lora(Adapter):
         """Return a hash of the LoRA that the frozen text encoders apply now, or an empty string if they apply none."""
         return self._frozen_hash if self._frozen_modules and self._are_encoders_enabled else ""
 
-    def _list_layers(self) -> list[tuple[str, LoraLayer]]:
-        """Return the LoRA layers of all components, each with its name `<component>.<layer>`."""
-        layers = []
-        for component, module in self.modules.items():
-            for name, layer in list_lora_layers(module):
-                layers.append((f"{component}.{name}", layer))
-        return layers
-
     def _get_scales(self) -> dict[str, float]:
         """Return the scale alpha / rank of each layer."""
-        return {name: layer.scaling[ADAPTER_NAME] for name, layer in self._list_layers()}
+        return {name: layer.scaling[ADAPTER_NAME] for name, layer in self._layers}
 
     def parameters(self) -> list[torch.nn.Parameter]:
-        """Return the trainable parameters, those of the text encoders last. See `Adapter.parameters`."""
-        parameters: list[torch.nn.Parameter] = []
-        for module in self.trained_modules.values():
-            parameters.extend(parameter for parameter in module.parameters() if parameter.requires_grad)
-        return parameters
+        """Return the trained parameters, those of the text encoders last. See `Adapter.parameters`."""
+        return [parameter for module in self.trained_modules.values() for parameter in _list_lora_parameters(module)]
 
     @contextmanager
     def reference(self) -> Iterator[None]:
@@ -260,7 +255,6 @@ class Lora(Adapter):
             with self.disabled():
                 yield
             return
-        # peft freezes a disabled LoRA, so `parameters` would be empty inside `disabled`.
         with self._switch(enabled=True), self._use_frozen_reference():
             parameters = self.parameters()
             self._reference_values = [
@@ -275,14 +269,9 @@ class Lora(Adapter):
 
     @contextmanager
     def _switch(self, *, enabled: bool) -> Iterator[None]:
-        try:
-            with (
-                lora_enabled(list(self.modules.values()), enabled=enabled),
-                patch_attribute(self, "_are_encoders_enabled", enabled),
-            ):
-                yield
-        finally:
-            self._freeze()
+        layers = [layer for _, layer in self._layers]
+        with switch_layers(layers, enabled=enabled), patch_attribute(self, "_are_encoders_enabled", enabled):
+            yield
 
     @contextmanager
     def _use_frozen_reference(self) -> Iterator[None]:
@@ -300,43 +289,49 @@ class Lora(Adapter):
     @property
     def is_enabled(self) -> bool:
         """Whether the LoRA is active. False inside `disabled`."""
-        return not any(layer.disable_adapters for _, layer in self._list_layers())
+        return not any(layer.disable_adapters for _, layer in self._layers)
 
     @contextmanager
     def cast_for_sampling(self, precision: torch.dtype) -> Iterator[None]:
         """Cast the LoRA to a 16-bit base, if training computes in that dtype. See `Adapter.cast_for_sampling`."""
-        base_dtype = self.denoiser.dtype
         # In a DoRA, rounded magnitudes would rescale whole channels.
-        if self.config.use_dora or base_dtype == torch.float32 or precision != base_dtype:
+        if (
+            self.config.use_dora
+            or precision == torch.float32
+            or not self.is_enabled
+            or precision != self.denoiser.dtype
+        ):
             yield
             return
-        # peft computes a LoRA in the dtype of its weights, which is fp32 for training.
-        parameters = super().parameters()  # only the denoiser's: text encoders compute as in training
-        values = [parameter.detach().to(base_dtype) for parameter in parameters]
-        with swap_parameters(parameters, values):
+        # peft computes a LoRA in the dtype of its weights, which is fp32 for training. Text encoders stay as they are.
+        parameters = _list_lora_parameters(self.denoiser)
+        with swap_parameters(parameters, [parameter.detach().to(precision) for parameter in parameters]):
             yield
 
     @contextmanager
     def merge_for_sampling(self) -> Iterator[None]:
-        """Cast the LoRA to a 16-bit base, and merge it if possible. See `Adapter.merge_for_sampling`."""
-        if self.config.use_dora:  # its delta weights are not the whole update
+        """Merge the LoRA if possible, or else cast it to a 16-bit base. See `Adapter.merge_for_sampling`."""
+        if self.config.use_dora or not self.is_enabled:  # a DoRA's delta weights are not the whole update
             yield
             return
         base_dtype = self.denoiser.dtype
         with ExitStack() as stack:
             if base_dtype != torch.float32 and self._is_zero():
                 stack.enter_context(self.disabled())
+            elif self.can_merge:
+                stack.enter_context(merge_temporarily(self.denoiser))
             stack.enter_context(self.cast_for_sampling(base_dtype))
-            stack.enter_context(self.merged())
             yield
 
     def merged(self) -> AbstractContextManager[None]:
         """Merge the LoRA if possible. See `Adapter.merged`."""
-        return merge_temporarily(list(self.trained_modules.values())) if self.can_merge else nullcontext()
+        return (
+            merge_temporarily(self.denoiser, single_pass=True) if self.can_merge and self.is_enabled else nullcontext()
+        )
 
     def _is_zero(self) -> bool:
         """Return whether B is zero in all layers, as it is before the first update."""
-        first, *others = [parameter for _, layer in self._list_layers() for parameter in layer.lora_B.parameters()]
+        first, *others = [parameter for _, layer in self._layers for parameter in layer.lora_B.parameters()]
         if first.any():  # the usual case, which needs no work for each layer
             return False
         return not others or not torch.stack([parameter.any().to(first.device) for parameter in others]).any()
@@ -350,7 +345,7 @@ class Lora(Adapter):
         """Set the probability of each dropout to 0. See `Adapter.without_dropout`."""
         with ExitStack() as stack:
             if self.config.lora_dropout:
-                for _, layer in self._list_layers():
+                for _, layer in self._layers:
                     stack.enter_context(patch_attribute(layer.lora_dropout[ADAPTER_NAME], "p", 0.0))
             yield
 
@@ -456,17 +451,17 @@ class Lora(Adapter):
             with self.use_saved(path):
                 # peft loads a LoRA in the compute dtype of its layer, which for quantized layers is not the model's.
                 dtypes = {self.denoiser.dtype, saved_dtype}
-                for _, layer in self._list_layers():
+                for _, layer in self._layers:
                     dtypes.update(parameter.dtype for parameter in layer.lora_A.parameters())
                 rtol = max(RTOL_BY_DTYPE.get(dtype, DEFAULT_RTOL) for dtype in dtypes)
-                for name, layer in self._list_layers():
+                for name, layer in self._layers:
                     if name not in without and not _reloaded_layer_matches(layer, rtol):
                         raise WeightsError(f"its {name} differs")
                 if without or is_sharded(self.denoiser):
                     return
                 reloaded_output = draw()
                 rounded = []
-                for _, layer in self._list_layers():
+                for _, layer in self._layers:
                     rounded.extend(_round_like_reloaded(layer, saved_dtype))
             parameters, rounded_values = zip(*rounded, strict=True)
             with swap_parameters(parameters, rounded_values), self._disable_scaling():
@@ -478,12 +473,12 @@ class Lora(Adapter):
     def _disable_scaling(self) -> Iterator[None]:
         """Context manager that sets the scale of each layer to 1."""
         scales = self._get_scales()
-        for _, layer in self._list_layers():
+        for _, layer in self._layers:
             layer.scaling[ADAPTER_NAME] = 1.0
         try:
             yield
         finally:
-            for name, layer in self._list_layers():
+            for name, layer in self._layers:
                 layer.scaling[ADAPTER_NAME] = scales[name]
 
     def _load_saved(self, path: Path) -> None:
@@ -499,7 +494,7 @@ class Lora(Adapter):
             inject_adapter_in_model(PeftConfig.from_pretrained(str(path)), self.denoiser, RELOADED_ADAPTER_NAME)
             set_peft_model_state_dict(self.denoiser, load_peft_weights(str(path), "cpu"), RELOADED_ADAPTER_NAME)
         # peft adds layers in training mode, regardless of the model's mode.
-        for _, layer in self._list_layers():
+        for _, layer in self._layers:
             if RELOADED_ADAPTER_NAME in layer.lora_dropout:
                 layer.lora_dropout[RELOADED_ADAPTER_NAME].eval()
 
@@ -508,7 +503,7 @@ class Lora(Adapter):
         """Context manager that activates a saved LoRA in place of the trained one."""
         backups = [
             (parameter, parameter.detach().clone())
-            for _, layer in self._list_layers()
+            for _, layer in self._layers
             for name, parameter in layer.named_parameters()
             if f".{ADAPTER_NAME}" in name
         ]
@@ -517,7 +512,7 @@ class Lora(Adapter):
                 self._load_saved(path)
             yield
         finally:
-            for _, layer in self._list_layers():
+            for _, layer in self._layers:
                 layer.set_adapter(ADAPTER_NAME)
                 layer.delete_adapter(RELOADED_ADAPTER_NAME)
             for module in self.modules.values():
@@ -605,38 +600,23 @@ def remove_adapters(denoiser: torch.nn.Module) -> None:
     _compat.unmark_adapters_loaded(denoiser)
 
 
-@contextmanager
-def lora_enabled(modules: Sequence[torch.nn.Module], *, enabled: bool) -> Iterator[None]:
-    """Context manager that enables or disables LoRAs, and restores each layer's state on exit."""
-    toggled = []
-    for module in modules:
-        for layer in module.modules():
-            if isinstance(layer, BaseTunerLayer) and layer.disable_adapters == enabled:
-                toggled.append(layer)
-    for layer in toggled:
-        layer.enable_adapters(enabled)
-    try:
-        yield
-    finally:
-        for layer in toggled:
-            layer.enable_adapters(not enabled)
+def lora_enabled(modules: Sequence[torch.nn.Module], *, enabled: bool) -> AbstractContextManager[None]:
+    """Return a context manager that enables or disables the LoRAs of models. See `switch_layers`."""
+    layers = [layer for module in modules for layer in module.modules() if isinstance(layer, BaseTunerLayer)]
+    return switch_layers(layers, enabled=enabled)
 
 
-@contextmanager
-def merge_temporarily(modules: Sequence[torch.nn.Module]) -> Iterator[None]:
-    """Context manager that merges the active LoRAs into the weights, so that they add no compute.
+def merge_temporarily(denoiser: torch.nn.Module, *, single_pass: bool = False) -> AbstractContextManager[None]:
+    """Return a context manager that merges the active LoRAs of a model, so that they add no compute.
 
-    The base weights are not written. 16-bit layers merge in each call, which saves memory: see `merge_in_forward`. It
-    does nothing for quantized or sharded weights, and for a DoRA or a LoRA with biases, which do more than add to the
-    weights.
+    The base weights are not written. It does nothing for quantized or sharded weights, and for a DoRA or a LoRA with
+    biases, which do more than add to the weights.
 
     Args:
-        modules: the models that have the LoRAs. The weights of the first decide whether merging is possible.
+        denoiser: the model that has the LoRAs.
+        single_pass: whether the model is called only once, for which a copy of 16-bit weights does not pay.
     """
-    denoiser = modules[0]
-    layers: list[LoraLayer] = []
-    for module in modules:
-        layers.extend(layer for _, layer in list_lora_layers(module) if not layer.disable_adapters)
+    layers = [layer for _, layer in list_lora_layers(denoiser) if not layer.disable_adapters]
     if (
         not layers
         or any(_has_dora_or_bias(layer) for layer in layers)
@@ -644,28 +624,27 @@ def merge_temporarily(modules: Sequence[torch.nn.Module]) -> Iterator[None]:
         or get_quantized_format(denoiser)
         or is_sharded(denoiser)
     ):
-        yield
-        return
-    if denoiser.dtype != torch.float32:
-        with merge_in_forward(denoiser):
-            yield
-        return
-    weights = [layer.get_base_layer().weight for layer in layers]
-    original_data = {weight: weight.data for weight in weights}
-    try:
-        for layer, weight in zip(layers, weights, strict=True):
-            weight.data = merge_weight(layer).detach()
-        with lora_enabled(modules, enabled=False):
-            yield
-    finally:
-        for weight, data in original_data.items():
-            weight.data = data.to(weight.device)
+        return nullcontext()
+    if denoiser.dtype == torch.float32 or (not single_pass and _can_copy_weights(denoiser, layers)):
+        return merge_once(layers)
+    return merge_in_forward(denoiser)
+
+
+def _can_copy_weights(denoiser: torch.nn.Module, layers: Sequence[LoraLayer]) -> bool:
+    """Return whether the 16-bit weights of layers stay on one device, which has room for a copy of them."""
+    devices = {layer.weight.device for layer in layers}
+    is_offloaded = get_offload_device(denoiser) is not None or _compat.is_group_offload_enabled(denoiser)
+    if is_offloaded or len(devices) > 1 or not all(map(can_merge_in_16_bits, layers)):
+        return False
+    return has_room(devices.pop(), sum(layer.weight.nbytes for layer in layers))
 
 
 def _has_plain_weight(layer: torch.nn.Module) -> bool:
-    """Return whether a layer stores its weight as ordinary floats. Quantization libraries store integers."""
+    """Return whether a layer stores its weight as ordinary floats. Quantized or offloaded layers may not."""
     weight = dict(layer.named_parameters(recurse=False)).get("weight")
-    return type(weight) is torch.nn.Parameter and weight.is_floating_point() and weight.itemsize > 1
+    if type(weight) is not torch.nn.Parameter or weight.is_meta:
+        return False
+    return weight.is_floating_point() and weight.itemsize > 1
 
 
 def _has_dora_or_bias(layer: LoraLayer) -> bool:
@@ -675,6 +654,11 @@ def _has_dora_or_bias(layer: LoraLayer) -> bool:
 def list_lora_layers(denoiser: torch.nn.Module) -> list[tuple[str, LoraLayer]]:
     """Return the LoRA layers of a model, each with its name."""
     return [(name, module) for name, module in denoiser.named_modules() if isinstance(module, LoraLayer)]
+
+
+def _list_lora_parameters(model: torch.nn.Module) -> list[torch.nn.Parameter]:
+    """Return the parameters of a model's trained LoRA, also those that a step has frozen."""
+    return [parameter for name, parameter in model.named_parameters() if f".{ADAPTER_NAME}" in name]
 
 
 def _read_coarsest_dtype(path: Path) -> torch.dtype:

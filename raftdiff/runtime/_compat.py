@@ -118,6 +118,7 @@ def get_accelerate_hook(module: torch.nn.Module) -> ModelHook | None:
 # -- models of diffusers and transformers alike ------------------------------------------------------------------------
 
 ADAPTERS_LOADED_FLAG = "_hf_peft_config_loaded"
+ADAPTERS_DISABLED_FLAG = "_disable_adapters"  # of a peft layer
 
 
 def get_no_split_modules(model: torch.nn.Module) -> Collection[str]:

@@ -11,6 +11,7 @@ import itertools
 import math
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 
@@ -172,6 +173,7 @@ def generate_missing(
     round: int,
     *,
     rewards: Sequence[WeightedReward] = (),
+    noise_level: float | None = None,
     keeps_other_samples: bool = False,
 ) -> list[Sample]:
     """Generate and store the samples of the jobs that are not in the store yet. All processes must call this.
@@ -184,6 +186,7 @@ def generate_missing(
         store: the store to read from and write to.
         round: the round to store them under.
         rewards: those on other machines or devices score each batch while the next ones are generated.
+        noise_level: the one that `generate` samples with.
         keeps_other_samples: whether shards with samples of other jobs stay, such as those of an evaluation with more
             seeds. Otherwise they count as missing, and may be replaced.
 
@@ -215,6 +218,7 @@ def generate_missing(
 
     # A batch is written while the next one is generated.
     with (
+        sampler.prepare_sampling(noise_level) if batches else nullcontext(),
         score_in_background(rewards, store, round, batch_size, stop) as score_remotely,
         ThreadPoolExecutor(1) as executor,
     ):

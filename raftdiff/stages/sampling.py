@@ -71,10 +71,13 @@ def sample_candidates(
     sampler = teacher or policy
     generate = partial(sample_rollouts, sampler, config, noise_level)
     if context is None:
-        samples = generate_in_memory(sampler, generate, jobs, config.sampling.batch_size)
+        with sampler.prepare_sampling(noise_level):
+            samples = generate_in_memory(sampler, generate, jobs, config.sampling.batch_size)
     else:
         with context.stage(round, "sample", len(jobs)):
-            samples = generate_missing(context, sampler, generate, jobs, context.store, round, rewards=rewards)
+            samples = generate_missing(
+                context, sampler, generate, jobs, context.store, round, rewards=rewards, noise_level=noise_level
+            )
     check_finite(samples, config, trained_rounds=0 if teacher else round - 1)
     return samples
 

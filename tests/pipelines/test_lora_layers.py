@@ -1,4 +1,4 @@
-"""LoRA layers that add their update in place, or merge it in each call."""
+"""LoRA layers that add their update in place, or merge it."""
 
 from __future__ import annotations
 
@@ -8,11 +8,14 @@ import pytest
 import torch
 from peft import LoraConfig, inject_adapter_in_model
 
-from raftdiff.config.schema import AdapterConfig
+from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
-from raftdiff.pipelines.lora.layers import merge_in_forward, merge_weight, use_in_place_layers
+from raftdiff.pipelines.lora import lora
+from raftdiff.pipelines.lora.layers import merge_in_forward, merge_once, merge_weight, use_in_place_layers
 from raftdiff.runtime import _compat
+from raftdiff.runtime.devices.memory import has_room
 from raftdiff.runtime.devices.precision import DTYPES
+from raftdiff.stages.sampling import sample_candidates
 from support.gpu import GPU, needs_gpu
 from support.policies import PROMPTS, SEEDS, SIZE, build, perturb_adapter
 
@@ -113,6 +116,43 @@ def test_merged_convolution_keeps_its_memory_format(memory_format):
     torch.testing.assert_close(merged, layer.weight + layer.get_delta_weight("default"))
 
 
+@pytest.mark.parametrize(("dtype", "update_size"), [(torch.bfloat16, 1e-4), (torch.float16, 1e-5)])
+def test_merged_copy_keeps_an_update_far_below_the_rounding(dtype, update_size):
+    torch.manual_seed(0)
+    layer = add_lora(torch.nn.Linear(2048, 2048)).requires_grad_(False)
+    layer.base_layer.to(dtype).weight.uniform_(0.5, 1.0)
+    layer.lora_B.default.weight *= update_size / layer.get_delta_weight("default").std()
+    update = layer.get_delta_weight("default")
+    base = layer.weight.clone()
+    assert torch.equal((base + update).to(dtype), base)
+    with merge_once([layer]):
+        merged = layer.weight.clone()
+    assert float(((merged.float() - base) * update).sum() / update.square().sum()) == pytest.approx(1, abs=0.02)
+    assert torch.equal(layer.weight, base)
+    with merge_once([layer]):
+        assert torch.equal(layer.weight, merged)
+
+
+def test_merged_copy_of_an_untrained_lora_is_the_base():
+    layer = make_layer(0.0)
+    base = layer.weight.clone()
+    with merge_once([layer]):
+        assert torch.equal(layer.weight, base)
+
+
+def test_merged_copy_runs_the_compiled_code_of_the_base_model():
+    model = torch.nn.Sequential(make_layer(0.1), torch.nn.SiLU())
+    x = torch.randn(4, 128).bfloat16()
+    expected = model(x)
+    graphs = []
+    compiled = torch.compile(lambda x: model(x), backend=lambda graph, _: graphs.append(graph) or graph)
+    with lora.lora_enabled([model], enabled=False):
+        base = compiled(x)
+    with merge_once([model[0]]):
+        assert torch.dist(compiled(x), expected) < 0.1 * torch.dist(base, expected)
+    assert len(graphs) == 1
+
+
 def list_merged(model: torch.nn.Sequential) -> list[bool]:
     with merge_in_forward(model):
         return ["forward" in vars(layer) for layer in model]
@@ -204,6 +244,40 @@ def test_predictions_without_gradients_merge_unless_rounding_spoils_their_differ
         with policy.reference():
             base = policy.denoise(samples, noise).prediction
     assert torch.dist(merged, unmerged) < 0.2 * torch.dist(base, unmerged)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("has_memory", [True, False])
+def test_round_prepares_its_lora_once_and_copies_weights_only_if_there_is_room(has_memory, monkeypatch):
+    policy = make_policy()
+    perturb_adapter(policy)
+    weight = policy.denoiser.mid_block.attentions[0].transformer_blocks[0].attn1.to_q.weight
+    base_address = weight.data_ptr()
+    is_copy = set()
+    policy.denoiser.register_forward_hook(lambda *_: is_copy.add(weight.data_ptr() != base_address))
+    room_checks = []
+    monkeypatch.setattr(lora, "has_room", lambda *args: room_checks.append(args) or has_memory)
+    config = RunConfig(sampling={"samples_per_prompt": 2, "batch_size": 1, "num_inference_steps": 2})
+    assert len(sample_candidates(policy, PROMPTS[:2], config, 1)) == 4
+    assert len(room_checks) == 1
+    assert is_copy == {has_memory}
+    assert weight.data_ptr() == base_address
+
+
+@pytest.mark.integration
+def test_reference_leaves_frozen_weights_frozen():
+    policy = make_policy()
+    policy.parameters()[0].requires_grad_(False)
+    with policy.reference():
+        assert not policy.adapter.is_enabled
+    assert [parameter.requires_grad for parameter in policy.parameters()[:2]] == [False, True]
+
+
+@needs_gpu
+def test_room_is_a_part_of_the_free_memory():
+    _, total = torch.cuda.mem_get_info(GPU)
+    assert has_room(GPU, 2**20)
+    assert not has_room(GPU, total // 2)
 
 
 @pytest.mark.integration

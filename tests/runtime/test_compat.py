@@ -39,6 +39,7 @@ PRIVATE_NAMES = [
     "diffusers.models.attention_dispatch._AttentionBackendRegistry._backends",
     "diffusers.models.transformers.transformer_flux.FluxAttnProcessor._attention_backend",
     "huggingface_hub.utils._http.default_client_factory",
+    "peft.tuners.tuners_utils.BaseTunerLayer._disable_adapters",
     "torch.Tensor._base",
     "torch._dynamo.config.recompile_limit",
     "torch.cpu._is_avx512_bf16_supported",

@@ -25,6 +25,7 @@ OffloadGroup = Literal["pipeline", "rewards", "held_out_rewards"]
 """Frozen models that are used together, and so are on the GPU at the same time."""
 
 M_ARENA_MAX = -8  # the parameter of glibc's `mallopt` for the maximum number of arenas
+MAX_SPARE_FRACTION = 1 / 3  # of the free GPU memory, for what only saves time; batches need the rest
 MANAGER_ATTRIBUTE = "raftdiff_offload_manager"  # of a model that a run has left offloaded
 
 
@@ -36,6 +37,15 @@ def to_device(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
     """
     non_blocking = device.type == "cuda" and not tensor.is_pinned()
     return tensor.to(device, non_blocking=non_blocking)
+
+
+def has_room(device: torch.device, num_bytes: int) -> bool:
+    """Return whether a device can spare memory for something optional. A CPU always can, so that its runs repeat."""
+    if device.type != "cuda":
+        return device.type == "cpu"
+    free, total = torch.cuda.mem_get_info(device)
+    limit = min(free + torch.cuda.memory_reserved(device), total * torch.cuda.get_per_process_memory_fraction(device))
+    return num_bytes <= MAX_SPARE_FRACTION * (limit - torch.cuda.memory_allocated(device))
 
 
 def release_memory() -> None:

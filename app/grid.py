@@ -9,7 +9,7 @@ from raftdiff.config.loading import validate_settings
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.layout import RunPaths
 from raftdiff.reporting.previews import thin_rounds
-from raftdiff.workflows.runs import resolve_run_folder
+from raftdiff.workflows.runs import find_enclosing_run
 
 from .comparison import make_progress_callback
 from .device import StatusFn, ignore_status
@@ -38,7 +38,7 @@ def suggest_values(axis: str, lora: Path | None) -> str:
     """Return the values that an axis starts with. For `ROUND`, they are the saved rounds of the LoRA's run, if any."""
     if axis != ROUND:
         return DEFAULT_VALUES.get(axis, "")
-    saved_rounds = RunPaths(resolve_run_folder(lora)).list_saved_rounds() if lora else []
+    saved_rounds = RunPaths(find_enclosing_run(lora)).list_saved_rounds() if lora else []
     return ", ".join(map(str, thin_rounds(saved_rounds)))
 
 

@@ -41,7 +41,7 @@ from raftdiff.reporting.usage import get_public_name
 from raftdiff.reward_models.outputs import to_pil
 from raftdiff.reward_models.scoring import score_in_batches
 from raftdiff.runtime.devices.memory import list_modules
-from raftdiff.workflows.runs import resolve_run_config
+from raftdiff.workflows.runs import find_enclosing_run, resolve_run_config
 from raftdiff.workflows.saved_run import SavedRun
 
 from .device import DeviceQueue
@@ -290,7 +290,8 @@ class ModelManager:
         Raises:
             RaftdiffError: the LoRA belongs to no run, or the run has no LoRA of this round.
         """
-        path = SavedRun(config=resolve_run_config(self.loras[name].path), round=round).find_lora()
+        run_folder = find_enclosing_run(self.loras[name].path)
+        path = SavedRun(config=resolve_run_config(run_folder), round=round).find_lora()
         round_name = f"{name} round {round}"
         self._round_loras[round_name] = LoraFile(name=round_name, path=path)
         return round_name

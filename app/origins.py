@@ -10,7 +10,7 @@ from pathlib import Path
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.core.layout import RunPaths
 from raftdiff.storage.manifests import read_meta
-from raftdiff.workflows.runs import resolve_run_folder
+from raftdiff.workflows.runs import find_enclosing_run
 
 from .records import ImageRecord, LoraOrigin
 from .runs import RunFolder
@@ -30,7 +30,7 @@ def make_record(workspace: Workspace, settings: ComparisonSettings, axes: tuple[
 
 def _read_origin(workspace: Workspace, path: Path) -> LoraOrigin:
     weights_hash = workspace.load().hash_lora(path)
-    folder = resolve_run_folder(path)
+    folder = find_enclosing_run(path)
     if not RunPaths(folder).is_run:
         return LoraOrigin(hash=weights_hash)
     names = {(workspace.runs.folder / name).resolve(): name for name in workspace.runs.names()}
@@ -96,7 +96,7 @@ def _split_round_name(name: str) -> tuple[str | None, int | None]:
 def _open_run(workspace: Workspace, name: str) -> RunFolder:
     """Open a run of `--lora`, or one in the app's folder."""
     for path in workspace.config.loras:
-        folder = resolve_run_folder(path)
+        folder = find_enclosing_run(path)
         if folder.resolve().name == name and RunPaths(folder).is_run:
             return RunFolder(folder, name)
     return workspace.runs.open(name)

@@ -13,7 +13,7 @@ from raftdiff.config.schema import BaseConfig, RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.layout import RunPaths
 from raftdiff.data.webui_syntax import check_supported_syntax, escape_brackets, expand_choices, strip_webui_syntax
-from raftdiff.workflows.runs import resolve_run_config, resolve_run_folder
+from raftdiff.workflows.runs import find_enclosing_run, resolve_run_config
 
 from .models import BASE, ImageSettings, ModelManager, ModelVariant
 from .runs import get_by_name
@@ -154,7 +154,7 @@ def fill_image_settings(
         ConfigError: a LoRA is unknown.
     """
     for name in settings.lora_names:
-        folder = resolve_run_folder(get_by_name("LoRA", name, models.loras).path)
+        folder = find_enclosing_run(get_by_name("LoRA", name, models.loras).path)
         if RunPaths(folder).is_run:
             defaults = get_image_settings(resolve_run_config(folder))
             break

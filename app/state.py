@@ -21,7 +21,7 @@ from raftdiff.loop.evaluation.references import restore_baseline
 from raftdiff.pipelines.diffusion.label_pipelines import is_unconditional
 from raftdiff.pipelines.diffusion.loading import get_pipeline_class
 from raftdiff.pipelines.lora.files import find_lora_file, name_lora
-from raftdiff.workflows.runs import resolve_run_folder
+from raftdiff.workflows.runs import find_enclosing_run, identify_lora
 from raftdiff.workflows.saved_run import SavedRun, open_run
 
 from .models import BASE, ImageSettings, LoraFile
@@ -186,7 +186,9 @@ def _choose_model(path: str | None, runs: Sequence[RunFolder]) -> ModelConfig:
 def _find_lora(path: Path, round: int | None) -> tuple[LoraFile, RunFolder | None]:
     """Find the LoRA at a path from the command line, and the run that trained it if that is known."""
     if round is not None:
-        run = RunFolder(resolve_run_folder(path), path.resolve().name)
+        identify_lora(path, round)  # rejects the LoRA of another round
+        folder = find_enclosing_run(path)
+        run = RunFolder(folder, folder.resolve().name)
         name, lora = run.find_round_lora(round)
         return LoraFile(name=name, path=lora), run
     file = find_lora_file(path)

@@ -6,6 +6,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import count
+from pathlib import Path
 
 from raftdiff.app.arena.arena import Arena
 from raftdiff.app.arena.database import VOTES_FILE
@@ -17,7 +18,6 @@ from raftdiff.app.training.votes import make_vote_run
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.layout import RunPaths
-from raftdiff.workflows.runs import resolve_run_folder
 
 from .models import BASE, ModelManager
 from .runs import RunFolder
@@ -181,7 +181,9 @@ class Voting:
         if run is None:
             return BASE, BASE
         init_from = run.given_config.adapter.init_from
-        predecessor = models.find_lora_name(RunPaths(resolve_run_folder(init_from)).lora) if init_from else None
+        predecessor = None
+        if init_from:  # a LoRA, or a run folder
+            predecessor = models.find_lora_name(init_from) or models.find_lora_name(RunPaths(Path(init_from)).lora)
         return models.find_lora_name(run.paths.lora) or BASE, predecessor or BASE
 
 

@@ -23,7 +23,7 @@ from raftdiff.reward_models.preferences.votes import MIN_VOTES
 from raftdiff.storage.files import write_file
 from raftdiff.storage.manifests import read_meta
 from raftdiff.workflows.blind_votes import record_blind_test
-from raftdiff.workflows.runs import resolve_run_config
+from raftdiff.workflows.runs import find_enclosing_run, resolve_run_config
 
 from .queue import TrainingQueue
 from .templates import ConfigTemplates
@@ -58,7 +58,8 @@ def make_vote_run(arena: Arena, templates: ConfigTemplates, queue: TrainingQueue
     if arena.current_model.name != BASE:
         lora = arena.models.loras[arena.current_model.name].path
         overrides |= {"adapter.init_from": str(lora), "adapter.rank": None, "adapter.targets": None}
-        overrides["seed"] = resolve_run_config(lora).seed + 1  # so that it does not train on the same noise again
+        # Another seed, so that it does not train on the same noise again.
+        overrides["seed"] = resolve_run_config(find_enclosing_run(lora)).seed + 1
     if template.vote_reward is None:  # held-out votes then judge the model
         overrides |= {"data.eval_fraction": HELD_OUT_FRACTION, "rewards": []}
     config = templates.derive_run(template, name, overrides)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import get_args
 
 from raftdiff.config.photo_classes import CAPTIONS
+from raftdiff.core.errors import ConfigError
 
 # The preset of each task of `raftdiff demo`
 DEMOS = {"image": "demo", "bias": "demo-bias", "edit": "demo-edit", "text": "demo-text"}
@@ -28,7 +29,10 @@ def run_folder(text: str) -> Path:
     """Parse the path of a run folder, or of the LoRA in it."""
     from raftdiff.workflows.runs import resolve_run_folder
 
-    return resolve_run_folder(text)
+    try:
+        return resolve_run_folder(text)
+    except ConfigError as error:  # argparse would drop its message
+        raise ArgumentTypeError(str(error)) from error
 
 
 def positive_int(text: str) -> int:
@@ -234,7 +238,7 @@ def add_compare_options(parser: ArgumentParser) -> None:
 
 def add_export_options(parser: ArgumentParser) -> None:
     """Add the options of `raftdiff export`."""
-    add_run_folder(parser)
+    parser.add_argument("folder", type=local_path, help="the run folder, or the folder of a round in it")
     add_round_and_strength(parser)
     parser.add_argument("--model", help="the checkpoint to convert for, or to merge into (default: the run's)")
     parser.add_argument(

@@ -46,7 +46,7 @@ from raftdiff.runtime.processes.terminal import Console
 from raftdiff.storage.file_errors import wrap_os_errors
 from raftdiff.storage.files import write_file
 from raftdiff.verdict.validity import NON_FINITE_REASONS, check_finite
-from raftdiff.workflows.runs import resolve_run_folder
+from raftdiff.workflows.runs import find_enclosing_run
 from raftdiff.workflows.saved_run import SavedRun, open_run
 
 from .best_of_n import build_results_table, format_summary
@@ -125,9 +125,9 @@ def run(args: Namespace, console: Console) -> None:
 
 def _open_run(args: Namespace) -> AbstractContextManager[SavedRun | None]:
     """Open the run that trained --lora, if there is one."""
-    run_folder = resolve_run_folder(args.lora) if args.lora else None
+    run_folder = find_enclosing_run(args.lora) if args.lora else None
     if run_folder and RunPaths(run_folder).is_run:
-        return open_run(run_folder, round=args.round, model=args.model)
+        return open_run(args.lora, round=args.round, model=args.model)
     if args.round is not None:
         raise ConfigError("--round chooses among the LoRAs of a run: give its folder with --lora")
     if args.strength != 1 and not args.lora:
@@ -137,10 +137,9 @@ def _open_run(args: Namespace) -> AbstractContextManager[SavedRun | None]:
 
 def _find_lora(args: Namespace, saved: SavedRun | None) -> Path | None:
     """Return the file or folder that --lora names, or the LoRA of the run that it names."""
-    path = Path(args.lora) if args.lora else None
-    if path and saved and (args.round is not None or RunPaths(path).is_run):
-        return saved.find_lora()
-    return path
+    if saved:
+        return saved.path or saved.find_lora()
+    return Path(args.lora) if args.lora else None
 
 
 def _check_best_of_options(args: Namespace) -> None:

@@ -51,8 +51,8 @@ from raftdiff.verdict.verdict import Verdict, collect_evidence, judge_model, lis
 
 from .evaluate_any import LoraSource, choose_report_path, evaluate_any_lora, load_any_lora
 from .progress import DisplayFactory, create_logging_display
-from .runs import RunLike, resolve_run_folder
-from .saved_run import SavedRun, borrow_pipeline, open_run
+from .runs import RunLike, find_enclosing_run
+from .saved_run import SavedRun, borrow_pipeline, find_saved_run, open_run
 from .strengths import LoadedLora, compare_strengths
 
 if TYPE_CHECKING:
@@ -128,7 +128,8 @@ def evaluate_lora(
 ) -> LoraEvaluation | StrengthComparison:
     """Compare a LoRA with the model without it, on the same prompts and seeds, like `raftdiff evaluate`.
 
-    With `reward`, it judges any LoRA, and writes a report. Without it, it repeats the final evaluation of a run.
+    With `reward`, it judges any LoRA, and writes a report. Without it, it repeats the final evaluation of a run or of
+    one of its rounds. Another LoRA in a run folder, such as an export, is judged like any, by the run's rewards.
 
         pipe.load_lora_weights("ink.safetensors")
         result = evaluate_lora(pipe, reward="pickscore", prompts="prompts.txt")
@@ -199,6 +200,10 @@ def evaluate_lora(
     }
     if reward is None:
         run = _require_run(lora)
+        saved = find_saved_run(run, round)
+        if not _is_in_history(saved):
+            reward, held_out_rewards = _get_run_rewards(saved, held_out_rewards)
+    if reward is None:
         if held_out_rewards or modality or quantization or (output and not has_several_strengths) or not use_trigger:
             raise ConfigError(
                 "a run is evaluated with its own rewards, model and triggers, and has its own report: to change these, "
@@ -272,7 +277,7 @@ def _check_strengths(values: Iterable[object]) -> list[float]:
 
 
 def _is_run(lora: RunLike) -> bool:
-    return isinstance(lora, RunConfig) or RunPaths(resolve_run_folder(lora)).is_run
+    return isinstance(lora, RunConfig) or RunPaths(find_enclosing_run(lora)).is_run
 
 
 def _require_run(lora: object) -> RunLike:
@@ -280,9 +285,9 @@ def _require_run(lora: object) -> RunLike:
 
     if not isinstance(lora, RunLike):
         raise ConfigError("a loaded model has no rewards of its own: pass reward=... and prompts=...")
-    if _is_run(lora):
+    if isinstance(lora, RunConfig) or _is_run(lora):
         return lora
-    folder = resolve_run_folder(lora)
+    folder = expand_path(lora)
     try:
         find_lora_file(folder)
     except WeightsError:
@@ -293,6 +298,25 @@ def _require_run(lora: object) -> RunLike:
         f"{lora} belongs to no run, so name its model and how to judge it: add --model, --reward and --prompts "
         "(in Python, model=..., reward=... and prompts=...)"
     )
+
+
+def _is_in_history(saved: SavedRun) -> bool:
+    """Return whether the run's own evaluation is of this LoRA. Its export is outdated once it trains further."""
+    is_export = saved.path is not None and saved.round is None
+    return not saved.is_other_file and (not is_export or is_finished(saved.config.folder))
+
+
+def _get_run_rewards(saved: SavedRun, held_out_rewards: Sequence[Any]) -> tuple[list[RewardConfig], list[Any]]:
+    """Return the trained and the held-out rewards of a run, to judge another file in its folder by."""
+    config = saved.config
+    rewards = [*config.rewards, *config.evaluation.held_out_rewards]
+    needs_run = any(reward.uses_run_references or reward.uses_run_votes for reward in rewards)
+    if needs_run or not config.trained_rewards or config.paths.user_objects.exists():
+        raise ConfigError(
+            f"{saved.path} is not the LoRA that its run evaluates: add --reward (in Python, reward=...), or give "
+            f"{config.folder}, and choose with --round and --strength"
+        )
+    return list(config.rewards), [*config.evaluation.held_out_rewards, *held_out_rewards]
 
 
 def _describe_rewards(
@@ -318,11 +342,7 @@ def _open_lora(
     """Context manager that finds a LoRA and its model, and restores a model of the caller's on exit."""
     if isinstance(lora, RunLike) and _is_run(lora):
         with open_run(lora, round=round, model=model, pipeline=pipeline) as saved:
-            if isinstance(lora, RunConfig) or round is not None or RunPaths(expand_path(lora)).is_run:
-                file = saved.find_lora()
-            else:
-                file = expand_path(lora)
-            yield LoraSource(file=file, pipeline=saved.pipeline, run=saved)
+            yield LoraSource(file=saved.path or saved.find_lora(), pipeline=saved.pipeline, run=saved)
         return
     if round is not None:
         raise ConfigError("a round chooses among the LoRAs of a run: give its folder, or remove the round")

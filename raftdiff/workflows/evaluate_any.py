@@ -78,7 +78,7 @@ class LoraSource:
         """The name of its report."""
         from raftdiff.pipelines.lora.files import name_lora
 
-        if self.run:
+        if self.run and not self.run.is_other_file:
             return self.run.config.name
         return name_lora(self.file) if self.file else "lora"
 

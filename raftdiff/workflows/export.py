@@ -48,8 +48,8 @@ from raftdiff.storage.metrics import read_finished_reports
 from raftdiff.storage.safetensors_files import publish_safetensors, sort_header
 from raftdiff.storage.samples import open_evaluation_store
 
-from .runs import RunLike, resolve_run_config
-from .saved_run import SavedRun, open_run
+from .runs import RunLike
+from .saved_run import SavedRun, find_saved_run, open_run
 from .scaled_lora import SETTINGS_ENTRY, can_scale_without_model, copy_scaled
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ def export_lora(
     strength changes, the run's verified file is scaled, and no model is loaded.
 
     Args:
-        run: the run folder, or its configuration.
+        run: the run folder, the folder of a round in it, or its configuration.
         format: `diffusers` for a folder with a model card, or `kohya` for a single file for ComfyUI and the web UIs,
             with a .png and a .json for LoRA browsers beside it.
         dtype: precision of the weights: `fp32`, `bf16` or `fp16`.
@@ -113,18 +113,18 @@ def export_lora(
     validate_settings(_ExportOptions, {"format": format, "dtype": dtype}, where="export")
     is_unchanged = format == "diffusers" and dtype == "fp32" and output is None and strength == 1
     if is_unchanged:
-        return SavedRun(config=resolve_run_config(run), round=round).find_lora()
-    suffix = _format_suffix(round, strength)
+        return find_saved_run(run, round).find_lora()
     if pipeline is None and is_scaled_copy(
         run, format=format, dtype=dtype, round=round, strength=strength, model=model
     ):
-        saved = SavedRun(config=resolve_run_config(run), round=round)
-        target = expand_path(output or saved.config.folder / f"lora{suffix}-{dtype}")
+        saved = find_saved_run(run, round)
+        target = expand_path(output or saved.config.folder / f"lora{_format_suffix(saved.round, strength)}-{dtype}")
         _write_scaled_copy(saved, strength, target)
         return target
     with open_run(run, round=round, model=model, pipeline=pipeline) as saved:
         config = saved.config
         _reject_full_fine_tune(config, "convert")
+        suffix = _format_suffix(saved.round, strength)
         if format == "kohya":
             target = expand_path(output or config.folder / f"{config.name}{suffix}-kohya.safetensors")
             _write_kohya_file(saved, strength, target, dtype)
@@ -141,7 +141,7 @@ def is_scaled_copy(
     is_same_format = format == "diffusers" and dtype == "fp32" and model is None
     if strength == 1 or not is_same_format:
         return False
-    return can_scale_without_model(SavedRun(config=resolve_run_config(run), round=round))
+    return can_scale_without_model(find_saved_run(run, round))
 
 
 def _write_scaled_copy(saved: SavedRun, strength: float, target: Path) -> None:
@@ -226,6 +226,9 @@ def _write_kohya_file(saved: SavedRun, strength: float, target: Path, dtype: Dty
         raise ConfigError(f"output {target}: kohya is a single file; give a name that ends in .safetensors")
     config = saved.config
     lora = saved.find_lora()
+    is_scaled_or_earlier = strength != 1 or saved.round is not None
+    if is_scaled_or_earlier and target.resolve() == config.paths.comfyui_lora.resolve():
+        raise ConfigError(f"output {target} is the file of the run's own LoRA; give another name")
     policy = _load_policy(saved, lora, strength)
     samples = _list_saved_samples(config, lora)
     metadata = build_provenance(config) | build_modelspec(config, samples)
@@ -313,7 +316,7 @@ def export_merged(
     The export is reloaded to verify it, and a warning is logged if its weights differ.
 
     Args:
-        run: the run folder, or its configuration.
+        run: the run folder, the folder of a round in it, or its configuration.
         dtype: precision of the weights: `fp32`, `bf16` or `fp16`.
         output: the folder to write. Defaults to `merged` in the run folder.
         round: the round whose LoRA to use, from 1. Defaults to the one that the run exports.
@@ -340,7 +343,7 @@ def export_merged(
         config = saved.config
         _reject_full_fine_tune(config, "merge")
         lora = saved.find_lora()
-        target = expand_path(output or config.folder / f"merged{_format_suffix(round, strength)}")
+        target = expand_path(output or config.folder / f"merged{_format_suffix(saved.round, strength)}")
         _check_output_folder(target)
         merged = _merge_lora(saved, lora, strength, dtype)
     with publish_folder(target, meta=read_meta(lora)) as staging:

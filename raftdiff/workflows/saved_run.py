@@ -6,7 +6,7 @@ import copy
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +20,7 @@ from raftdiff.storage.metrics import read_finished_reports
 from raftdiff.storage.run_status import is_finished
 from raftdiff.verdict.verdict import compute_run_verdict
 
-from .runs import RunLike, resolve_run_config
+from .runs import RunLike, find_enclosing_run, identify_lora, resolve_run_config
 
 logger = logging.getLogger(__name__)
 
@@ -33,6 +33,10 @@ class SavedRun:
     """The settings that rebuild its model, steps, guidance, size and rewards."""
     round: int | None = None
     """The requested round, or None for the one that the run exports."""
+    path: Path | None = None
+    """The file or folder of the LoRA, if the caller has named that and not the run."""
+    is_other_file: bool = False
+    """Whether `path` is neither the exported LoRA nor that of a round."""
     pipeline: Any = None
     """The caller's loaded model, if any."""
     is_other_model: bool = False
@@ -60,7 +64,13 @@ class SavedRun:
         Raises:
             WeightsError: it is missing or corrupt.
             ResumeError: the run has not finished that round.
+            ConfigError: the caller has named another file.
         """
+        if self.is_other_file:
+            raise ConfigError(
+                f"{self.path} is neither the LoRA of its run nor that of a round: give {self.config.folder}, and "
+                "choose with --round and --strength"
+            )
         if self.round is not None:
             lora = self.config.paths.round_lora(self.find_round())
             try:
@@ -113,6 +123,13 @@ class SavedRun:
         return None if self.is_other_model else find_model_mismatch(self.config, pipeline)
 
 
+def find_saved_run(run: RunLike, round: int | None = None) -> SavedRun:
+    """Find a run and the LoRA that is meant, for a caller that loads no model. See `open_run` for the arguments."""
+    lora = identify_lora(run, round)
+    config = resolve_run_config(run if isinstance(run, RunConfig) else find_enclosing_run(run))
+    return SavedRun(config=config, round=lora.round, path=lora.path, is_other_file=lora.is_other_file)
+
+
 @contextmanager
 def open_run(
     run: RunLike, *, round: int | None = None, model: str | Path | None = None, pipeline: Any = None
@@ -120,7 +137,7 @@ def open_run(
     """Context manager that opens a run, for all commands that use its LoRA.
 
     Args:
-        run: the run folder, or its configuration.
+        run: the run folder, a LoRA in it, or its configuration.
         round: the round whose LoRA to use, from 1. Defaults to the one that the run exports.
         model: another checkpoint to use the LoRA on. It is not compared with the run's, and gets the run's
             `model.loras`, embeddings and replaced components.
@@ -131,7 +148,8 @@ def open_run(
         DataError: the folder is not a run.
         ConfigError: both `model` and `pipeline` are given, or neither for a run that cannot load its model.
     """
-    config = resolve_run_config(run)
+    saved = find_saved_run(run, round)
+    config = saved.config
     if isinstance(pipeline, str | Path):
         raise ConfigError(f"pipeline takes a loaded model: to name a checkpoint, pass model={str(pipeline)!r}")
     if model is not None and pipeline is not None:
@@ -151,7 +169,7 @@ def open_run(
     config = config.model_copy(update={"model": ModelConfig.model_validate(settings)})
 
     with nullcontext() if pipeline is None else borrow_pipeline(pipeline) as borrowed:
-        yield SavedRun(config=config, round=round, pipeline=borrowed, is_other_model=model is not None)
+        yield replace(saved, config=config, pipeline=borrowed, is_other_model=model is not None)
 
 
 def _check_loadable(config: RunConfig) -> None:

@@ -15,6 +15,7 @@ import torch
 from diffusers import DiffusionPipeline, EulerAncestralDiscreteScheduler, StableDiffusionPipeline
 from peft import LoraConfig
 from PIL import Image
+from safetensors.torch import load_file
 
 import raftdiff
 from raftdiff.app.models import ImageSettings, LoraFile, ModelManager, ModelVariant
@@ -301,3 +302,56 @@ def test_lora_that_the_denoiser_saved_keeps_its_alpha(tmp_path: Path):
     loaded = make_pipeline("sd-eps")
     raftdiff.load_lora(loaded, str(tmp_path))
     assert_same(generate_reference(loaded, "sd-eps"), generate_reference(trained, "sd-eps"))
+
+
+# -- a path means what it names ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("name", ["", "pytorch_lora_weights.safetensors"])
+def test_path_of_round_means_that_round(trained, tmp_path: Path, name: str):
+    round = 1 if trained.result.exported.round != 1 else 2
+    folder = trained.result.config.paths.round_lora(round)
+    assert raftdiff.export_lora(folder / name) == folder
+    assert run_cli("export", folder / name, "--strength=0.5").code == 0
+    halved = load_file(trained.folder / f"lora-round-{round}-strength-0.5-fp32" / "pytorch_lora_weights.safetensors")
+    for key, tensor in load_file(folder / "pytorch_lora_weights.safetensors").items():
+        assert torch.equal(halved[key], tensor / 2 if ".lora_B." in key else tensor)
+    evaluation = raftdiff.evaluate_lora(folder / name, rewards=REWARDS)
+    expected = trained.result.reports[round].evaluations[0].per_sample["redness"]
+    assert evaluation.aligned[0].per_sample["redness"] == pytest.approx(expected)
+    assert "not the LoRA of round 3" in run_cli_failing("export", folder / name, "--round=3")
+    with pytest.raises(ConfigError, match="not the LoRA of round 3"):
+        load_app_state(AppConfig(loras=[str(folder / name)], round=3), RunIndex(tmp_path))
+
+
+@pytest.mark.integration
+def test_part_of_run_is_not_widened_to_the_run(trained):
+    for command in ("resume", "report"):
+        assert "takes a whole run" in run_cli_failing(command, trained.result.config.paths.round_lora(1))
+    for command in ("export", "evaluate"):
+        assert "no such file" in run_cli_failing(command, trained.folder / "mistyped.safetensors", code=1)
+    half = raftdiff.export_lora(trained.folder, strength=0.5)
+    assert "--strength" in run_cli_failing("export", half, "--format=kohya")
+    with pytest.raises(ConfigError, match="another name"):
+        raftdiff.export_lora(trained.folder, format="kohya", strength=0.5, output=trained.result.comfyui_path)
+
+
+@pytest.mark.integration
+def test_export_in_run_folder_is_judged_at_its_strength(model: Path, tmp_path: Path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    config = raftdiff.RunConfig(
+        model={"path": str(model)},
+        prompts={"source": [PROMPT]},
+        rewards=[{"name": "jpeg"}],
+        rounds=1,
+        tracker="none",
+        sampling={"samples_per_prompt": 2, "num_inference_steps": 3, "guidance_scale": 1.0},
+        training={"learning_rate": 0.02, "batch_size": 2, "steps": 2},
+        evaluation={"prompts": ["a blue cross"], "seeds_per_prompt": 2, "other_prompts": []},
+    )
+    folder = raftdiff.run_rounds(raftdiff.build(config)).folder
+    file = raftdiff.export_lora(folder, format="kohya", strength=0)
+    full, unchanged = (raftdiff.evaluate_lora(path, seeds_per_prompt=2) for path in (folder, file))
+    assert full.aligned[0].per_sample["jpeg"] != full.base[0].per_sample["jpeg"]
+    assert unchanged.aligned[0].per_sample["jpeg"] == unchanged.base[0].per_sample["jpeg"]

@@ -173,16 +173,17 @@ class PipelinePolicy(SamplerWrapper, Policy):
         *,
         format: LoraFormat = "diffusers",
         dtype: Dtype = "fp32",
-    ) -> None:
+    ) -> str | None:
         """Save the adapter, reload it, and check that it reproduces the trained model.
-
-        If there is not enough memory for the check, it is skipped with a warning.
 
         Args:
             path: a folder, which the code of `load_snippet` loads; a file for the format `kohya`.
             metadata: written to the file's header, beside the base model's fingerprint.
             format: the file format. `diffusers` means peft's format for pipelines that have no other.
             dtype: the dtype of a LoRA in the file.
+
+        Returns:
+            None, or the reason why the file could not be verified, which is a lack of memory.
 
         Raises:
             ConfigError: the format does not exist for this model.
@@ -197,7 +198,8 @@ class PipelinePolicy(SamplerWrapper, Policy):
         except Exception as error:  # diffusers, peft and safetensors each raise their own types
             if not is_out_of_memory(error):
                 raise ExportMismatchError(truncate(str(error)) or type(error).__name__) from error
-            logger.warning("out of memory while verifying the exported adapter; it is saved, but not verified")
+            return "there was not enough memory to load it again"
+        return None
 
     def save(self, path: Path, metadata: Mapping[str, str]) -> None:
         """Save the adapter without loading it again. See `Policy.save`."""

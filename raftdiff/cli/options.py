@@ -258,8 +258,8 @@ def add_export_options(parser: ArgumentParser) -> None:
         "--push-to-hub", metavar="USER/NAME", help="upload the export and its model card to the Hugging Face Hub"
     )
     visibility = parser.add_mutually_exclusive_group()
-    visibility.add_argument("--private", action="store_true", help="make a new Hub repository private (the default)")
-    visibility.add_argument("--public", action="store_true", help="make a new Hub repository public")
+    visibility.add_argument("--private", action="store_true", help="upload only to a private repository (the default)")
+    visibility.add_argument("--public", action="store_true", help="upload to a public repository, or create one")
 
 
 def add_feedback_options(parser: ArgumentParser) -> None:

@@ -123,6 +123,21 @@ def make_paths_absolute(config: RunConfig, directories: Sequence[Path]) -> RunCo
     return config if converted == values else parse_config(converted, where=str(config.paths.config))
 
 
+def list_paths(config: RunConfig) -> list[str]:
+    """List the values of all settings that may name a file or folder, and the files of the plugins."""
+    paths = []
+
+    def collect(key: str, value: str) -> str:
+        if normalize_list_indices(key) in PLUGIN_SETTINGS and (file_target := parse_file_target(value)):
+            paths.append(file_target[0])
+        elif _is_path_setting(key) or (".options." in key and key.rpartition(".")[2] in PATH_OPTIONS):
+            paths.append(value)
+        return value
+
+    _map_strings(collect, "", config.model_dump(mode="json"))
+    return paths
+
+
 def differs_only_in_paths(key: str, old: object, new: object) -> bool:
     """Return whether two values of a setting, as from `diff_configs`, are equal apart from where their inputs are.
 

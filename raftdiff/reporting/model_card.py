@@ -6,6 +6,7 @@ folder keeps those. A run always writes the same bytes, without dates and durati
 
 from __future__ import annotations
 
+import ast
 import base64
 import io
 import json
@@ -20,12 +21,13 @@ import jinja2
 from raftdiff import __version__
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import truncate
-from raftdiff.core.types import Sample
+from raftdiff.core.types import JsonObject, Sample
 from raftdiff.data.lora_headers import TAG_FREQUENCY
 from raftdiff.data.triggers import split_tags
 
 from .images import find_preview_sample, make_pair_grid, make_thumbnail, pair_samples
 from .pages import TEMPLATES, create_environment
+from .public_names import hide_local_paths, name_algorithm
 from .result import Result
 from .tables import group_by_guidance
 from .usage import PATH_PLACEHOLDER, get_public_name, is_hub_id
@@ -34,6 +36,7 @@ MODEL_CARD_FILE = "README.md"
 PREVIEW_FILE = "before-after.webp"
 MAX_PAIRS = 8  # prompts in the image
 THUMBNAIL_SIZE = (256, 256)  # as ModelSpec recommends
+BASE_LORA_CALL = re.compile(r"""(load_lora\(pipe, )('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")""")
 TASKS = {"image": ("diffusers", "text-to-image"), "text": ("peft", "text-generation")}
 
 
@@ -47,7 +50,7 @@ def build_provenance(config: RunConfig) -> dict[str, str]:
         "version": __version__,
         "base_model": get_public_name(config.model.path),
         "base_revision": config.model.revision or "",
-        "algorithm": config.algorithm.name,
+        "algorithm": name_algorithm(config),
         "rewards": json.dumps({reward.reported_name: reward.weight for reward in config.rewards}),
     }
     if config.model.loras:
@@ -68,7 +71,7 @@ def build_modelspec(config: RunConfig, samples: Sequence[Sample]) -> dict[str, s
         config: the run's settings.
         samples: samples of the exported model. The first valid image that had no input image becomes the thumbnail.
     """
-    description = f"Trained with raftdiff. Algorithm: {config.algorithm.name}."
+    description = f"Trained with raftdiff. Algorithm: {name_algorithm(config)}."
     if config.trained_rewards:
         description += f" Rewards: {', '.join(config.trained_rewards)}."
     entries = {
@@ -95,6 +98,14 @@ def format_mismatch_warning(path: Path, difference: str) -> str:
     )
 
 
+def format_unverified_warning(path: Path, reason: str) -> str:
+    """Describe an export that could not be verified."""
+    return (
+        f"{path} is saved, but not verified, because {reason}: compare its samples with those in the run's report "
+        "before you use it"
+    )
+
+
 def format_skipped_layers(path: Path, layers: Sequence[str]) -> str:
     """Describe a kohya file that lacks some of the trained layers."""
     return (
@@ -104,7 +115,7 @@ def format_skipped_layers(path: Path, layers: Sequence[str]) -> str:
 
 
 def write_model_card(
-    folder: Path, result: Result, before: Sequence[Sample], after: Sequence[Sample], *, difference: str | None = None
+    folder: Path, result: Result, before: Sequence[Sample], after: Sequence[Sample], *, meta: JsonObject | None = None
 ) -> None:
     """Write README.md and, for images that had no input images, before-after.webp.
 
@@ -113,25 +124,25 @@ def write_model_card(
         result: the result of the run.
         before: the evaluation samples of the base model.
         after: those of the aligned model.
-        difference: how the reloaded model differs from the trained one, if verification failed.
+        meta: that of the folder's manifest, which says if verification failed (`check`) or was `unverified`.
     """
     pairs = pair_samples(before, after, MAX_PAIRS)
     image_pairs = [(base, aligned) for base, aligned in pairs if base.image is not None and not _has_input_images(base)]
     if image_pairs:
         make_pair_grid(image_pairs).save(folder / PREVIEW_FILE, "webp", quality=90)
-    text = format_model_card(result, has_preview=bool(image_pairs), difference=difference)
+    text = format_model_card(result, has_preview=bool(image_pairs), meta=meta or {})
     (folder / MODEL_CARD_FILE).write_text(text, encoding="utf-8")
 
 
 def format_model_card(
-    result: Result, *, has_preview: bool, difference: str | None, strength: float = 1.0, round: int | None = None
+    result: Result, *, has_preview: bool, meta: JsonObject, strength: float = 1.0, round: int | None = None
 ) -> str:
     """Return the text of README.md. It leaves out the verdict's advice, whose commands have local paths.
 
     Args:
         result: the result of the run.
         has_preview: whether `PREVIEW_FILE` is beside the model card.
-        difference: how the reloaded model differs from the trained one, if verification failed.
+        meta: that of the folder's manifest, which says if verification failed (`check`) or was `unverified`.
         strength: the factor by which an export has scaled the run's LoRA.
         round: the round of an export, if it is not of the LoRA that the result describes.
     """
@@ -140,6 +151,7 @@ def format_model_card(
     return _load_template().render(
         front_matter=_build_front_matter(config),
         config=config,
+        algorithm=name_algorithm(config),
         on_hub=is_hub_id(config.model.path),
         result=result,
         is_offline=result.is_offline,
@@ -152,7 +164,8 @@ def format_model_card(
         tables=[] if round else group_by_guidance(result.rows),
         preview_file=PREVIEW_FILE if has_preview else None,
         load_snippet=_format_load_snippet(result),
-        difference=difference,
+        difference=meta.get("check"),
+        unverified=meta.get("unverified"),
         strength=strength,
         round=round,
     )
@@ -166,9 +179,8 @@ def _has_input_images(sample: Sample) -> bool:
 def _format_load_snippet(result: Result) -> str:
     """Return the code that loads the LoRA, without the paths of this machine."""
     snippet = result.load_snippet.replace(repr(str(result.lora_path)), repr(PATH_PLACEHOLDER))
-    for lora in result.config.model.loras:
-        snippet = snippet.replace(repr(lora.path), repr(get_public_name(lora.path)))
-    return snippet
+    # The snippet is from when the run last trained, so the settings may have other paths by now.
+    return BASE_LORA_CALL.sub(lambda call: f"{call[1]}{get_public_name(ast.literal_eval(call[2]))!r}", snippet)
 
 
 def _build_front_matter(config: RunConfig) -> str:
@@ -194,4 +206,5 @@ def _load_template() -> jinja2.Template:
     markdown = create_environment(TEMPLATES).overlay(autoescape=False, keep_trailing_newline=True)
     markdown.filters["plain"] = escape_markdown
     markdown.filters["public_name"] = get_public_name
+    markdown.filters["without_paths"] = hide_local_paths
     return markdown.get_template("card.md.jinja")

@@ -22,6 +22,7 @@ from safetensors import SafetensorError
 from .file_errors import IN_USE_WINERRORS, make_write_error
 
 _STAGING_NAME = re.compile(r"\..+\.[0-9a-f]{12}\.tmp")
+_FORMULA_START = re.compile(r'(?:^|(?<=[;\t\r\n]))(?=[ "]*[=+@-])')
 _PREVIOUS_SUFFIX = ".raftdiff-previous"
 MAX_IN_USE_S = 30.0
 IN_USE_POLL_S = 0.05
@@ -220,16 +221,15 @@ def _exchange(first: Path, second: Path) -> bool:
 def write_csv(path: Path, header: Iterable[str], rows: Iterable[Iterable[object]]) -> None:
     """Write a CSV file atomically. None becomes an empty cell.
 
-    A text that a spreadsheet would run as a formula, such as `=1+1`, gets an apostrophe in front.
+    A formula in a text, such as `=1+1`, gets an apostrophe in front. That includes one after a semicolon, a tab or a
+    line break: a spreadsheet with another separator starts a cell there, even within quotes.
 
     Raises:
         StorageError: the file cannot be written.
     """
     text = io.StringIO()
-    csv.writer(text).writerows(map(_escape_formula, row) for row in (header, *rows))
+    for row in (header, *rows):
+        cells = [_FORMULA_START.sub("'", cell) if isinstance(cell, str) else cell for cell in row]
+        has_other_separator = any(";" in str(cell) or "\t" in str(cell) for cell in cells)
+        csv.writer(text, quoting=csv.QUOTE_NONNUMERIC if has_other_separator else csv.QUOTE_MINIMAL).writerow(cells)
     write_file(path, text.getvalue().encode())
-
-
-def _escape_formula(cell: object) -> object:
-    is_formula = isinstance(cell, str) and cell.lstrip().startswith(("=", "+", "-", "@"))
-    return f"'{cell}" if is_formula else cell

@@ -32,5 +32,5 @@ def record_blind_test(paths: RunPaths, test: BlindTest | None) -> None:
         meta = read_meta(paths.lora)
         if result.verdict.round == meta["round"]:
             has_preview = (paths.lora / PREVIEW_FILE).exists()
-            card = format_model_card(result, has_preview=has_preview, difference=meta.get("check"))
+            card = format_model_card(result, has_preview=has_preview, meta=meta)
             replace_published_file(paths.lora, MODEL_CARD_FILE, card.encode())

@@ -7,14 +7,15 @@ import gc
 import json
 import logging
 import shutil
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 import torch
 from huggingface_hub import HfApi
+from safetensors.torch import load_file
 
 from raftdiff.assembly.triggers import TRIGGERS_FILE, combine_triggers, read_base_triggers, read_lora_header
 from raftdiff.config.loading import validate_settings
@@ -24,7 +25,7 @@ from raftdiff.core.commands import format_command
 from raftdiff.core.errors import ConfigError, ExportMismatchError, StorageError, WeightsError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.policy import LoraFormat
-from raftdiff.core.types import Sample
+from raftdiff.core.types import JsonObject, Sample
 from raftdiff.reporting.model_card import (
     MODEL_CARD_FILE,
     PREVIEW_FILE,
@@ -33,10 +34,12 @@ from raftdiff.reporting.model_card import (
     format_mismatch_warning,
     format_model_card,
     format_skipped_layers,
+    format_unverified_warning,
 )
+from raftdiff.reporting.public_names import hide_local_paths, hide_model_sources
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.sidecars import write_sidecars
-from raftdiff.reporting.usage import PATH_PLACEHOLDER, get_public_name
+from raftdiff.reporting.usage import PATH_PLACEHOLDER
 from raftdiff.runtime.devices.precision import DTYPES
 from raftdiff.runtime.devices.torch_state import default_torch_state
 from raftdiff.runtime.network.hub_kernels import block_hub_kernels
@@ -45,12 +48,12 @@ from raftdiff.storage.file_errors import wrap_os_errors
 from raftdiff.storage.files import write_file
 from raftdiff.storage.manifests import MANIFEST, is_intact, publish_folder, read_meta
 from raftdiff.storage.metrics import read_finished_reports
-from raftdiff.storage.safetensors_files import publish_safetensors, sort_header
+from raftdiff.storage.safetensors_files import publish_safetensors, sort_header, write_safetensors
 from raftdiff.storage.samples import open_evaluation_store
 
 from .runs import RunLike
 from .saved_run import SavedRun, find_saved_run, open_run
-from .scaled_lora import SETTINGS_ENTRY, can_scale_without_model, copy_scaled
+from .scaled_lora import can_scale_without_model, copy_scaled, has_private_settings
 
 if TYPE_CHECKING:
     from raftdiff.pipelines.policy import PipelinePolicy
@@ -59,7 +62,7 @@ logger = logging.getLogger(__name__)
 
 MAX_SHARD_SIZE = "50GB"  # ComfyUI reads no shards, and diffusers' default of 10 GB would split SDXL's UNet in fp32
 BASE_ENTRIES = ("raftdiff.base_fingerprint", "raftdiff.base_dtype")  # of a header; they need the model's weights
-SOURCE_SUFFIX = "name_or_path"  # of the keys in which diffusers, transformers and peft save what they have loaded
+MODULAR_INDEX = "modular_model_index.json"
 
 
 class _ExportOptions(BaseConfig):
@@ -151,12 +154,12 @@ def _write_scaled_copy(saved: SavedRun, strength: float, target: Path) -> None:
         copy_scaled(lora, staging, strength)
         for file in staging.glob("*.safetensors"):
             sort_header(file)
-        _write_scaled_card(staging, saved, strength)
+        _write_scaled_card(staging, saved, strength, read_meta(lora))
 
 
-def _write_scaled_card(folder: Path, saved: SavedRun, strength: float) -> None:
+def _write_scaled_card(folder: Path, saved: SavedRun, strength: float, meta: JsonObject) -> None:
     result = Result.from_reports(saved.config, read_finished_reports(saved.config.folder))
-    card = format_model_card(result, has_preview=False, difference=None, strength=strength, round=saved.round)
+    card = format_model_card(result, has_preview=False, meta=meta, strength=strength, round=saved.round)
     (folder / MODEL_CARD_FILE).write_text(card, encoding="utf-8")
 
 
@@ -215,13 +218,11 @@ def _format_suffix(round: int | None, strength: float) -> str:
     return suffix if strength == 1 else f"{suffix}-strength-{strength:g}"
 
 
-def _has_settings(lora: Path) -> bool:
-    """Return True if a LoRA has all settings of its run in its header and its model card, as up to 0.8.0."""
-    return SETTINGS_ENTRY in read_lora_header(lora)
-
-
 def _write_kohya_file(saved: SavedRun, strength: float, target: Path, dtype: Dtype) -> None:
     """Write a LoRA as one file, with its preview and triggers beside it."""
+    from raftdiff.pipelines.lora.files import read_header
+    from raftdiff.pipelines.lora.lora import build_header
+
     if target.suffix != ".safetensors":
         raise ConfigError(f"output {target}: kohya is a single file; give a name that ends in .safetensors")
     config = saved.config
@@ -234,8 +235,9 @@ def _write_kohya_file(saved: SavedRun, strength: float, target: Path, dtype: Dty
     metadata = build_provenance(config) | build_modelspec(config, samples)
     with TemporaryDirectory() as scratch, wrap_os_errors(Path(scratch)):
         file = Path(scratch) / target.name
-        with _warn_on_mismatch(target):
-            policy.export(file, metadata, format="kohya", dtype=dtype)
+        export = partial(policy.export, file, metadata, format="kohya", dtype=dtype)
+        if outcome := _export_and_verify(export, config, target):  # a single file has no manifest
+            write_safetensors(file, load_file(file, backend="pread"), read_header(file) | build_header(outcome))
         sort_header(file)
         write_file(target, file.read_bytes())
     write_sidecars(target, config, samples)
@@ -253,26 +255,36 @@ def _write_lora_folder(saved: SavedRun, strength: float, target: Path, dtype: Dt
     lora = saved.find_lora()
     _check_output_folder(target)
     policy = _load_policy(saved, lora, strength)
-    with publish_folder(target, meta=read_meta(lora)) as staging:
-        with _warn_on_mismatch(target):
-            policy.export(staging, build_provenance(saved.config), dtype=dtype)
+    meta = _read_origin(lora)
+    with publish_folder(target, meta=meta) as staging:
+        export = partial(policy.export, staging, build_provenance(saved.config), dtype=dtype)
+        meta |= _export_and_verify(export, saved.config, target)
         for file in staging.glob("*.safetensors"):
             sort_header(file)
         if strength != 1:
-            _write_scaled_card(staging, saved, strength)
-        elif not _has_settings(lora):
+            _write_scaled_card(staging, saved, strength, meta)
+        elif not has_private_settings(lora):
             for name in (MODEL_CARD_FILE, PREVIEW_FILE):
                 if (lora / name).exists():
                     shutil.copy(lora / name, staging)
 
 
-@contextmanager
-def _warn_on_mismatch(target: Path) -> Iterator[None]:
-    """Context manager that keeps an export which fails its verification, with a warning."""
+def _export_and_verify(export: Callable[[], str | None], config: RunConfig, target: Path) -> JsonObject:
+    """Write a LoRA, and keep it with a warning if it is not verified. Returns the entries for its manifest."""
     try:
-        yield
+        reason = export()
     except ExportMismatchError as error:
         logger.warning(format_mismatch_warning(target, error.difference))
+        return {"check": hide_local_paths(error.difference, config)}
+    if reason is None:
+        return {}
+    logger.warning(format_unverified_warning(target, reason))
+    return {"unverified": reason}
+
+
+def _read_origin(lora: Path) -> JsonObject:
+    """Read the manifest entries of a LoRA that hold for its exports too, which are verified anew."""
+    return {key: value for key, value in read_meta(lora).items() if key not in ("check", "unverified")}
 
 
 def _load_policy(saved: SavedRun, lora: Path, strength: float) -> PipelinePolicy:
@@ -346,15 +358,18 @@ def export_merged(
         target = expand_path(output or config.folder / f"merged{_format_suffix(saved.round, strength)}")
         _check_output_folder(target)
         merged = _merge_lora(saved, lora, strength, dtype)
-    with publish_folder(target, meta=read_meta(lora)) as staging:
+    meta = _read_origin(lora)
+    with publish_folder(target, meta=meta) as staging:
         if config.model.modality == "image":
             _save_diffusion_pipeline(merged, staging, target)
             if triggers := combine_triggers([config.triggers, read_base_triggers(config.model)]):
                 (staging / TRIGGERS_FILE).write_text(json.dumps(triggers), encoding="utf-8")
         else:
             merged.save_pretrained(staging, revision=config.model.revision)
+        hide_model_sources(staging)
         saved_model = ModelConfig(modality=config.model.modality, path=str(staging), dtype=dtype)
-        difference = _compare_with_saved(merged, saved_model)
+        if difference := _compare_with_saved(merged, saved_model):
+            meta["check"] = hide_local_paths(difference, config)
     if difference:
         logger.warning(format_mismatch_warning(target, difference))
     return target
@@ -486,14 +501,16 @@ def push_to_hub(folder: str | Path, repo: str, *, private: bool = True, files: S
     Args:
         folder: the `lora` folder of a run, or a folder from `export_lora` or `export_merged`.
         repo: the repository, as `user/name`. It is created if it does not exist.
-        private: whether a new repository is private. One that exists stays as it is.
+        private: whether the repository must be private. One that exists is never changed, so False is needed to upload
+            to a public one.
         files: additional files to upload, such as a kohya export.
 
     Returns:
         The URL of the repository.
 
     Raises:
-        ConfigError: `folder` is not a LoRA folder or an export, or its LoRA holds the settings of its run.
+        ConfigError: `folder` is not a LoRA folder or an export, its LoRA holds the settings of its run, or the
+            repository is public and should be private.
         StorageError: the Hub cannot be reached, or rejects the upload.
 
     Examples:
@@ -503,9 +520,9 @@ def push_to_hub(folder: str | Path, repo: str, *, private: bool = True, files: S
     folder = expand_path(folder)
     if not (folder / MANIFEST).is_file():  # a whole run folder would publish its prompts and samples
         raise ConfigError(f"{folder} is not an exported folder; pass the `lora` folder of a run, or an export")
-    if _has_settings(folder):
+    if has_private_settings(folder):
         raise ConfigError(
-            f"the LoRA in {folder} holds all settings of its run, with paths and prompts: write one without them with "
+            f"the LoRA in {folder} holds settings of its run, with local paths: write one without them with "
             "`raftdiff export RUN --output FOLDER`, and push that"
         )
     with TemporaryDirectory() as scratch:
@@ -514,16 +531,15 @@ def push_to_hub(folder: str | Path, repo: str, *, private: bool = True, files: S
         shutil.copytree(folder, staging, dirs_exist_ok=True, ignore=shutil.ignore_patterns(MANIFEST))
         for file in files:
             shutil.copy(expand_path(file), staging)
-        _remove_local_paths(staging)
-        model_card = staging / MODEL_CARD_FILE
-        if model_card.exists():
-            model_card.write_text(
-                model_card.read_text(encoding="utf-8").replace(PATH_PLACEHOLDER, repo), encoding="utf-8"
-            )
+        hide_model_sources(staging)  # exports of 0.9.0 and earlier have them
+        _name_repository(staging, folder, repo)
         api = HfApi()
         try:
             url = api.create_repo(repo, private=private, exist_ok=True)
-            api.upload_folder(repo_id=repo, folder_path=staging, commit_message="Upload a LoRA trained with raftdiff")
+            is_refused = private and not api.repo_info(repo).private
+            if not is_refused:
+                message = "Upload a LoRA trained with raftdiff"
+                api.upload_folder(repo_id=repo, folder_path=staging, commit_message=message)
         except Exception as error:  # the hub, its client and the network each have their own errors
             reason = " ".join(str(error).split())[:300]
             raise StorageError(
@@ -531,13 +547,17 @@ def push_to_hub(folder: str | Path, repo: str, *, private: bool = True, files: S
                 "HF_HUB_OFFLINE, log in with `hf auth login` (or HF_TOKEN) and a token that may write there, then run "
                 f"the same command again. The files are in {folder}"
             ) from error
+    if is_refused:
+        raise ConfigError(
+            f"{repo} exists and is public, so nothing was uploaded: name another repository, or add --public (in "
+            "Python, private=False)"
+        )
     return str(url)
 
 
-def _remove_local_paths(folder: Path) -> None:
-    """Shorten the paths that the configuration files of a whole model have of its base model."""
-    for file in (*folder.rglob("*config.json"), *folder.glob("model_index.json")):
-        values = json.loads(file.read_bytes())
-        sources = {key: value for key, value in values.items() if key.endswith(SOURCE_SUFFIX) and value}
-        if names := {key: get_public_name(source) for key, source in sources.items()}:
-            file.write_text(json.dumps(values | names, indent=2), encoding="utf-8")
+def _name_repository(staging: Path, folder: Path, repo: str) -> None:
+    """Let the model card, and the index of a modular pipeline, name the repository in place of the folder."""
+    for name, old in ((MODEL_CARD_FILE, PATH_PLACEHOLDER), (MODULAR_INDEX, json.dumps(str(folder.resolve()))[1:-1])):
+        file = staging / name
+        if file.exists():
+            file.write_text(file.read_text(encoding="utf-8").replace(old, repo), encoding="utf-8")

@@ -19,6 +19,7 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.tables import flatten_metrics
+from raftdiff.storage.manifests import read_meta
 from raftdiff.verdict.diversity import compute_pixel_features
 from support.tiny_runs import make_pipeline_run, make_tiny_config, read_exported_adapter
 from support.tiny_text import make_text_config, make_text_run
@@ -153,11 +154,15 @@ def test_lora_is_exported_if_full_size_does_not_fit(tmp_path: Path):
     assert read_exported_adapter(run.config.folder)
 
 
-def test_export_that_cannot_be_verified_is_not_called_wrong(tmp_path: Path, caplog):
+def test_export_that_cannot_be_verified_is_not_called_wrong(tmp_path: Path):
     run = make_language_run(tmp_path)
     MemoryLimit(run, "finish_run", max_rows=0)
-    assert run_rounds(run).notes == ()
-    assert "not verified" in caplog.text
+    result = run_rounds(run)
+    meta = read_meta(result.lora_path)
+    assert "not verified" in str(result)
+    assert "memory" in meta["unverified"]
+    assert "check" not in meta
+    assert "**Not verified:**" in (result.lora_path / "README.md").read_text(encoding="utf-8")
 
 
 @pytest.mark.verifies

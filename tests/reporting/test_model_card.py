@@ -6,12 +6,14 @@ import json
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any, get_args, get_type_hints
 
 import pytest
 import torch
 from huggingface_hub import ModelCard
 from PIL import Image
 
+from raftdiff.config.paths import PATH_SETTINGS, PLUGIN_SETTINGS
 from raftdiff.config.schema import RewardConfig, RunConfig
 from raftdiff.core.types import Evaluation, Interval, Prompt, RoundReport, Sample
 from raftdiff.data.input_images import store_input_image
@@ -139,6 +141,38 @@ def test_card_and_header_hold_no_paths_prompts_or_settings(tmp_path: Path, folde
         assert "secret" not in text
         assert all(name in text for name in ("base", "style", "warmth", "zwx"))
     assert "raftdiff.load_lora(pipe, 'style.safetensors', 0.5)" in card
+
+
+@pytest.mark.parametrize("folder", ["/home/my secret/", "C:\\my secret\\", "../secret/"])
+@pytest.mark.parametrize("key", [*PATH_SETTINGS, *PLUGIN_SETTINGS, "rewards.0.options.model", "output"])
+def test_no_setting_puts_its_path_into_what_is_shared(tmp_path: Path, key: str, folder: str):
+    path = f"{folder}mine.py:Mine" if key in PLUGIN_SETTINGS else f"{folder}file.safetensors"
+    settings: Any = path
+    for name in reversed(key.split(".")):
+        settings = [settings] if name == "0" else {name: settings}
+    config = fill_unvalidated(RunConfig(), settings)
+    named = str(config.folder) if key == "output" else path
+    verdict = replace(VERDICT, message=f"It used {named}.", cautions=(f"{named} and '/tmp/secret/x' differ.",))
+    shared = [
+        render_card_text(tmp_path, config, verdict=verdict),
+        build_provenance(config),
+        build_modelspec(config, []),
+    ]
+    assert "secret" not in json.dumps(shared)
+
+
+def fill_unvalidated(config: Any, settings: dict[str, Any]) -> Any:
+    """Set nested values, whether or not they suit the other settings."""
+    update = {}
+    for name, value in settings.items():
+        hint = get_type_hints(type(config))[name]
+        section = next((each for each in (hint, *get_args(hint)) if hasattr(each, "model_fields")), None)
+        if section and isinstance(value, list):
+            value = [section(**({"name": "clip"} if section is RewardConfig else {}) | value[0])]
+        elif section:
+            value = fill_unvalidated(getattr(config, name) or section.model_construct(), value)
+        update[name] = value
+    return config.model_copy(update=update)
 
 
 def test_images_made_from_input_images_are_not_shown(tmp_path: Path):

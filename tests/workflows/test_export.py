@@ -11,7 +11,9 @@ import logging
 import re
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -33,6 +35,7 @@ from raftdiff.pipelines.lora.read import read_lora
 from raftdiff.reporting.usage import PATH_PLACEHOLDER
 from raftdiff.storage.manifests import is_intact, publish_folder, read_meta
 from raftdiff.workflows.export import convert_for_comfyui, export_lora, export_merged, push_to_hub
+from support.cli import run_cli, run_cli_failing
 from support.families import CALLS, PROMPTS, SEEDS, generate_reference, make_pipeline, perturb_adapter
 from support.rounding import assert_different, assert_same
 from support.tiny_models import make_stable_diffusion
@@ -391,17 +394,22 @@ class FakeHfApi:
     """A fake `huggingface_hub.HfApi` that records its arguments."""
 
     def __init__(self, error: Exception | None = None):
-        self.error, self.made, self.files = error, {}, {}
+        self.error, self.made, self.files, self.is_private = error, {}, {}, {}
 
     def install(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr("huggingface_hub.HfApi.create_repo", self.create_repo)
+        monkeypatch.setattr("huggingface_hub.HfApi.repo_info", self.repo_info)
         monkeypatch.setattr("huggingface_hub.HfApi.upload_folder", self.upload_folder)
 
     def create_repo(self, repo_id: str, **settings: Any) -> str:
         if self.error:
             raise self.error
         self.made[repo_id] = settings
+        self.is_private.setdefault(repo_id, settings["private"])
         return f"https://huggingface.co/{repo_id}"
+
+    def repo_info(self, repo_id: str) -> SimpleNamespace:
+        return SimpleNamespace(private=self.is_private[repo_id])
 
     def upload_folder(self, *, repo_id: str, folder_path: Path, commit_message: str) -> None:
         files = [path for path in Path(folder_path).rglob("*") if path.is_file()]
@@ -425,20 +433,41 @@ def test_push_uploads_lora_model_card_and_requested_file(run_folder, monkeypatch
     assert hub.made == {"me/lora": {"private": False, "exist_ok": True}}
 
 
-def test_pushed_model_has_no_local_path(run_folder, tmp_path, monkeypatch):
+@pytest.mark.parametrize("options", [[], ["--private"]])
+def test_private_upload_to_public_repository_is_refused(run_folder, monkeypatch, options):
+    hub = FakeHfApi()
+    hub.install(monkeypatch)
+    hub.is_private["me/lora"] = False
+    assert "add --public" in run_cli_failing("export", run_folder, "--push-to-hub", "me/lora", *options)
+    assert hub.files == {}
+    assert run_cli("export", run_folder, "--push-to-hub", "me/lora", "--public").code == 0
+    assert ADAPTER_FILE in hub.files
+
+
+def test_export_without_memory_to_verify_it_says_so(run_folder, tmp_path, monkeypatch):
+    monkeypatch.setattr("raftdiff.pipelines.lora.lora.Lora.check", Mock(side_effect=torch.OutOfMemoryError))
+    folder = export_lora(run_folder, dtype="fp16", output=tmp_path / "half")
+    file = export_lora(run_folder, format="kohya", output=tmp_path / "kohya.safetensors")
+    assert "memory" in read_meta(folder)["unverified"]
+    assert "memory" in read_header(file)["raftdiff.unverified"]
+
+
+def test_merged_model_has_no_local_path(run_folder, tmp_path, monkeypatch):
     hub = FakeHfApi()
     hub.install(monkeypatch)
     push_to_hub(export_merged(run_folder, output=tmp_path / "merged"), "me/model")
     assert hub.made["me/model"]["private"] is True
     model_folder = json.dumps(read_run_config(run_folder).model.path)[1:-1].encode()
     assert [name for name, content in hub.files.items() if model_folder in content] == []
+    assert [file for file in (tmp_path / "merged").rglob("*.json") if model_folder in file.read_bytes()] == []
 
 
-def test_lora_with_settings_is_exported_without_them_and_not_pushed(run_folder, tmp_path, monkeypatch):
+@pytest.mark.parametrize("entries", [{"raftdiff.config": "secret"}, {"raftdiff.algorithm": "/secret/my.py:Mine"}])
+def test_lora_with_settings_is_exported_without_them_and_not_pushed(run_folder, tmp_path, monkeypatch, entries):
     FakeHfApi().install(monkeypatch)
     run = shutil.copytree(run_folder, tmp_path / "run")
     weights = load_file(run_folder / "lora" / ADAPTER_FILE)
-    header = read_header(run / "lora" / ADAPTER_FILE) | {"raftdiff.config": "secret", "ss_tag_frequency": "secret"}
+    header = read_header(run / "lora" / ADAPTER_FILE) | entries | {"ss_tag_frequency": "secret"}
     with publish_folder(run / "lora", meta=read_meta(run / "lora")) as staging:
         save_file(weights, staging / ADAPTER_FILE, header)
         (staging / "README.md").write_text("secret")

@@ -52,6 +52,7 @@ def hub(project, tmp_path, monkeypatch) -> Mock:
     monkeypatch.chdir(tmp_path / "project")
     hub = Mock(create_repo=Mock(side_effect=lambda repo, **_: f"https://huggingface.co/{repo}"))
     monkeypatch.setattr("huggingface_hub.HfApi.create_repo", hub.create_repo)
+    monkeypatch.setattr("huggingface_hub.HfApi.repo_info", Mock(return_value=Mock(private=True)))
     monkeypatch.setattr("huggingface_hub.HfApi.upload_folder", hub.upload_folder)
     return hub
 

@@ -330,7 +330,7 @@ def test_part_of_run_is_not_widened_to_the_run(trained):
     for command in ("resume", "report"):
         assert "takes a whole run" in run_cli_failing(command, trained.result.config.paths.round_lora(1))
     for command in ("export", "evaluate"):
-        assert "no such file" in run_cli_failing(command, trained.folder / "mistyped.safetensors", code=1)
+        assert "no such file" in run_cli_failing(command, trained.folder / "mistyped.safetensors")
     half = raftdiff.export_lora(trained.folder, strength=0.5)
     assert "--strength" in run_cli_failing("export", half, "--format=kohya")
     with pytest.raises(ConfigError, match="another name"):

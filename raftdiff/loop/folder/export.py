@@ -16,8 +16,10 @@ from raftdiff.reporting.model_card import (
     build_provenance,
     format_mismatch_warning,
     format_skipped_layers,
+    format_unverified_warning,
     write_model_card,
 )
+from raftdiff.reporting.public_names import hide_local_paths, hide_model_sources
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.sidecars import remove_sidecars, write_sidecars
 from raftdiff.stages.context import Context
@@ -126,7 +128,7 @@ def _export_for_comfyui(run: Run, context: Context, result: Result, warn: Callab
 def _export_adapter(run: Run, context: Context, result: Result, failed_stage: str | None) -> list[str]:
     """Write the policy's adapter and its model card to the folder `lora`, and return a note for each problem.
 
-    An export that fails verification is kept. The manifest and the model card then record the mismatch too.
+    An export that fails verification, or cannot be verified, is kept. The manifest and the model card then say so too.
     """
     notes = []
     meta: dict[str, Any] = {
@@ -144,16 +146,19 @@ def _export_adapter(run: Run, context: Context, result: Result, failed_stage: st
         meta["failed_stage"] = failed_stage
     with publish_folder(result.lora_path, meta=meta) as staging:
         try:
-            run.policy.export(staging, build_provenance(run.config))
+            if reason := run.policy.export(staging, build_provenance(run.config)):
+                notes.append(format_unverified_warning(result.lora_path, reason))
+                meta["unverified"] = reason
         except ExportMismatchError as error:
             notes.append(
                 f"{format_mismatch_warning(result.lora_path, error.difference)}. After updating diffusers and peft, "
                 f"{run.resume_hint} writes it again from the checkpoints"
             )
-            meta["check"] = error.difference
+            meta["check"] = hide_local_paths(error.difference, run.config)
+        hide_model_sources(staging)
         for file in staging.rglob("*.safetensors"):
             sort_header(file)
         with log_write_errors("the model card", notes.append):
             base_samples, aligned_samples = result.list_samples()
-            write_model_card(staging, result, base_samples, aligned_samples, difference=meta.get("check"))
+            write_model_card(staging, result, base_samples, aligned_samples, meta=meta)
     return notes

@@ -113,6 +113,8 @@ def _describe_images(summary: ImageSummary, limit: int | None, *, has_one_bucket
 def _describe_texts(summary: TextSummary, limit: int | None) -> TableRows:
     yield "found", summary.format
     yield _get_noun(summary), _format_count(summary.num_examples, limit)
+    if summary.unused_columns:
+        yield "not used", truncate(", ".join(summary.unused_columns), 200)
     yield from _describe_prompt_lengths(summary.word_counts)
 
 

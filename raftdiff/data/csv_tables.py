@@ -18,6 +18,7 @@ from .text_files import CODE_FENCE, iter_lines
 
 DELIMITERS = "\t,;|"
 MAX_TITLE_LINES = 20  # above the header, with the empty ones
+MAX_SEARCHED_LINES = 1000  # for a header below that limit, to name it in the error
 
 HEADER_WORDS = {"prompt", "completion", "chosen", "instruction", "file_name"}
 """The names of columns that are hardly ever a whole cell of a row, unlike `text` or `image`."""
@@ -75,6 +76,7 @@ def iter_csv_rows(path: Path, named_columns: Collection[str] = ()) -> Iterator[D
 def _read_layout(path: Path, named_columns: Collection[str]) -> _Layout:
     lines = list(islice(iter_lines(path), MAX_TITLE_LINES + 1))
     index = _find_header([_list_words(line) for line in lines], named_columns)
+    _check_no_late_header(path, lines[index : index + 1], named_columns)
     if title := "".join(lines[:index]).strip(f"{DELIMITERS} \n"):
         log_once(f"{path}: the header is in line {index + 1}, and the text above it is skipped: {short_repr(title)}")
     header = "".join(lines[index : index + 1]).replace('"', "").replace("'", "").rstrip("\n")
@@ -95,6 +97,22 @@ def _read_layout(path: Path, named_columns: Collection[str]) -> _Layout:
         except _QuoteError:
             return replace(layout, has_quoting=False)
     return layout
+
+
+def _check_no_late_header(path: Path, header: Sequence[str], named_columns: Collection[str]) -> None:
+    """Raise DataError if the supposed header is a title, and the real one is too far below it."""
+
+    def list_names(line: str) -> set[str]:
+        return {normalize_column(standardize_name(word)) for word in _list_words(line)}
+
+    named = set(map(normalize_column, named_columns))
+    if list_names("".join(header)) & (TEXT_COLUMNS - {"prompts"} | IMAGE_COLUMNS | named):
+        return
+    for number, line in islice(enumerate(iter_lines(path), start=1), MAX_TITLE_LINES + 1, MAX_SEARCHED_LINES):
+        if list_names(line) & (HEADER_WORDS | named) and ", " not in line:
+            raise DataError(
+                f"{path}, line {number}: this looks like the header; keep at most {MAX_TITLE_LINES} lines above it"
+            )
 
 
 def _list_words(line: str) -> list[str]:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from raftdiff.core.errors import DataError, short_repr, truncate
 from raftdiff.storage.file_errors import wrap_read_errors
 
-from .columns import standardize_columns
+from .columns import TEXT_COLUMNS, standardize_columns, standardize_name
 from .csv_tables import MAX_TITLE_LINES, iter_csv_rows
 from .image_folders import iter_directories
 from .images import IMAGE_EXTENSIONS
@@ -97,16 +97,29 @@ def _has_tab_separated_header(path: Path) -> bool:
 
 
 def _iter_text_rows(path: Path) -> Iterator[DataRow]:
-    """Yield a row for each line. Raises DataError if the file begins like JSON or like a table."""
+    """Yield a row for each line. Raises DataError if the file begins like JSON, or has the header of a table."""
+    is_marked_as_list = False
     for number, line in enumerate(iter_lines(path), start=1):
         where = f"{path}, line {number}"
-        if number == 1 and (_JSON_START.match(line) or _TABLE_HEADER.search(line)):
+        if number == 1:
+            is_marked_as_list = not line.strip()
+            if _JSON_START.match(line) or _TABLE_HEADER.search(line):
+                raise DataError(
+                    f"{where}: this looks like JSON or the header of a table; rename the file to .jsonl or .csv, or "
+                    "begin it with an empty line if each line is a prompt"
+                )
+        elif not is_marked_as_list and _is_late_header(line):
             raise DataError(
-                f"{where}: this looks like JSON or the header of a table; rename the file to .jsonl or .csv, or begin "
-                "it with an empty line if each line is a prompt"
+                f"{where}: this looks like the header of a table; keep at most {MAX_TITLE_LINES} lines above it and "
+                "rename the file to .csv, or begin it with an empty line if each line is a prompt"
             )
         if line.strip() and not CODE_FENCE.fullmatch(line.strip()):
             yield DataRow(where, {LINE_COLUMN: line})
+
+
+def _is_late_header(line: str) -> bool:
+    """Return whether a line below others is a header. Tags such as `fast,prompt, kind` are not."""
+    return bool(_TABLE_HEADER.search(line)) and not line.startswith("#") and ("\t" in line or ", " not in line)
 
 
 def _iter_json_rows(path: Path) -> Iterator[DataRow]:
@@ -122,6 +135,7 @@ def _iter_json_rows(path: Path) -> Iterator[DataRow]:
         position = 0
         line = 1
         is_closed = False
+        is_first = True
         while match := _NEXT_VALUE.search(text, position):
             start = match.start()
             line += text.count("\n", position, start)
@@ -151,6 +165,9 @@ def _iter_json_rows(path: Path) -> Iterator[DataRow]:
                 values = {"prompt": values}
             if not isinstance(values, dict):
                 raise DataError(f'{where}: not a JSON object; write {{"name": "value", ...}} on each line')
+            if is_first and not is_list and not text[position:].strip():
+                _reject_wrapped_rows(values, where)
+            is_first = False
             if _is_caption_index(values):
                 yield from _iter_caption_index(path, values)
             else:
@@ -167,6 +184,21 @@ def _build_object(items: list[tuple[str, Any]]) -> dict[str, Any]:
             raise DataError(f"an object has {short_repr(name)} twice; remove one")
         values[name] = value
     return values
+
+
+def _reject_wrapped_rows(values: Mapping[str, object], where: str) -> None:
+    """Raise DataError if the only object of a file is no row, and has its rows in a field."""
+    if {standardize_name(name) for name in values} & (TEXT_COLUMNS - {"prompts"} | IMAGE_COLUMNS):
+        return
+    for name, items in values.items():
+        first = items[0] if isinstance(items, list) and items else None
+        has_rows = isinstance(first, dict) and not first.keys() & {"role", "from"}  # unlike a conversation
+        has_prompts = isinstance(first, str) and standardize_name(name) == "prompts"
+        if has_rows or has_prompts:
+            raise DataError(
+                f"{where}: the rows are inside the field {short_repr(name)} of an object; give a list of rows: keep "
+                "only the value of that field"
+            )
 
 
 def _is_caption_index(values: Mapping[str, object]) -> bool:

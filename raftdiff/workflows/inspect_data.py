@@ -23,7 +23,7 @@ from raftdiff.data.prompts import load_prompts
 from raftdiff.data.rows import InvalidReason, LazyValue
 from raftdiff.data.sources import DataSource, find_source
 from raftdiff.data.text_layouts import convert_example, lacks_answer
-from raftdiff.data.user_data import count_images, list_unused_image_columns, load_texts
+from raftdiff.data.user_data import count_images, list_unused_image_columns, list_unused_text_columns, load_texts
 from raftdiff.reporting.images import SampleView, embed_image
 
 MAX_PREVIEWS = 48
@@ -65,6 +65,8 @@ class ExampleSummary:
     """The distinct lengths of their prompts, in words."""
     previews: Sequence[Preview]
     """At most `MAX_PREVIEWS` of them, evenly spread over the data."""
+    unused_columns: Sequence[str]
+    """The columns that the model does not get."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -80,7 +82,6 @@ class ImageSummary(ExampleSummary):
     """The name of the format of the pairs, such as HPDv3."""
     invalid: InvalidExamples
     sizes: SizeSummary
-    unused_columns: Sequence[str]
     skipped_files: SkippedFiles
     num_unlisted: int
     """The number of images that the folder's metadata table does not list; 0 if `data.limit` ended the scan."""
@@ -145,14 +146,14 @@ class _ImageStatistics:
     files: set[Path] = field(default_factory=set)
     word_counts: set[int] = field(default_factory=set)
     invalid: InvalidExamples = field(default_factory=dict)
-    columns: Collection[str] = ()
+    columns: dict[str, None] = field(default_factory=dict)
 
 
 def _scan_images(data: DataConfig, source: DataSource) -> _ImageStatistics:
     statistics = _ImageStatistics()
     num_valid = 0
     for row in source.examples():
-        statistics.columns = row.values
+        statistics.columns.update(dict.fromkeys(row.values))
         if reason := row.invalid_reason(data.uncaptioned):
             statistics.invalid.setdefault(reason, []).append(row.where)
             continue
@@ -211,8 +212,11 @@ def _make_image_previews(
 
 
 def _inspect_texts(data: DataConfig, source: DataSource, *, pairs: bool) -> TextSummary:
-    examples = islice(load_texts(data, pairs=pairs), data.limit)
-    word_counts = Counter(len(prompt.text.split()) for prompt, *_ in examples)
+    word_counts: Counter[int] = Counter()
+    columns = {name: None for name, value in next(source.rows()).values.items() if isinstance(value, LazyValue)}
+    for prompt, *_ in islice(load_texts(data, pairs=pairs), data.limit):
+        word_counts[len(prompt.text.split())] += 1
+        columns.update(dict.fromkeys(prompt.metadata))
     num_examples = word_counts.total()
 
     stride = num_examples // MAX_PREVIEWS + 1
@@ -226,6 +230,7 @@ def _inspect_texts(data: DataConfig, source: DataSource, *, pairs: bool) -> Text
         num_examples=num_examples,
         word_counts=set(word_counts),
         previews=previews,
+        unused_columns=list_unused_text_columns(columns, data, pairs=pairs),
     )
 
 

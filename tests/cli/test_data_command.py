@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 from PIL import Image
 
+from raftdiff.data.prompts import load_prompts
 from support.cli import run_cli, run_cli_failing
 
 
@@ -78,3 +80,43 @@ def test_run_rejects_invalid_data_early(photos, write_run_config):
     assert "4.jpg: the image cannot be read" in run_cli_failing("train", write_run_config(**settings))
     (photos / "4.jpg").unlink()
     assert "1 of 4 images have no caption, such as" in run_cli_failing("train", write_run_config(**settings))
+
+
+def write_rows(path, *rows):
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return path
+
+
+def test_summary_of_texts_names_the_columns_that_are_not_used(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    row = {"instruction": "Translate.", "input": "Thank you.", "output": "Danke."}
+    file = write_rows(tmp_path / "alpaca.jsonl", row, row | {"source": "web"})
+    mapped = run_cli("data", file, "--columns", "{prompt: instruction, completion: output}")
+    assert re.search(r"not used +input, source *$", mapped.out, re.MULTILINE)
+    assert re.search(r"not used +source *$", run_cli("data", file).out, re.MULTILINE)
+
+
+@pytest.mark.parametrize(
+    ("name", "header", "row"),
+    [
+        ("p.txt", "prompt\tk", "a red circle\t1"),
+        ("p.txt", "k,prompt", "1,a red circle"),
+        ("p.csv", "prompt", "a red circle"),
+    ],
+)
+@pytest.mark.parametrize("title", ["Prompts", "Exported note"])
+def test_header_below_too_many_notes_names_the_limit(tmp_path, name, header, row, title):
+    (tmp_path / name).write_text("\n".join([title, *(f"note {index}" for index in range(20)), header, row]))
+    assert re.search("line 22: .* at most 20 lines above", run_cli_failing("data", tmp_path / name))
+    (tmp_path / "p.csv").write_text("\n".join([*(f"note {index}" for index in range(20)), header, row]))
+    assert [prompt.text for prompt in load_prompts(tmp_path / "p.csv")] == ["a red circle"]
+
+
+@pytest.mark.parametrize(
+    ("field", "rows"),
+    [("instances", [{"prompt": "a", "completion": "b"}, {"prompt": "c", "completion": "d"}]), ("prompts", ["a", "c"])],
+)
+def test_advice_on_wrapped_rows_gives_the_rows(tmp_path, field, rows):
+    file = write_rows(tmp_path / "rows.json", {"type": "text2text", field: rows})
+    assert re.search(f"'{field}'.*give a list of rows", run_cli_failing("data", file))
+    assert [prompt.text for prompt in load_prompts(write_rows(file, rows))] == ["a", "c"]

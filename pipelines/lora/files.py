@@ -11,6 +11,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import load_file
 
 from raftdiff.config.paths import expand_path
+from raftdiff.core.commands import advise_download
 from raftdiff.core.errors import WeightsError, truncate
 from raftdiff.core.layout import RunPaths
 from raftdiff.storage.manifests import check_manifest_if_any
@@ -80,7 +81,8 @@ def find_lora_file(path: Path | str) -> Path:
     if subfolders := [folder.name for folder in sorted(path.glob("*/")) if list_weight_files(folder)]:
         raise WeightsError(f"{path} has weights only in its folders {truncate(', '.join(subfolders))}; specify one")
     problem = "there is no LoRA in safetensors or .bin" if path.exists() else "there is no such file or folder"
-    raise WeightsError(f"{path}: {problem}; a finished run has one in its folder `lora`")
+    advice = advise_download(path, "model")
+    raise WeightsError(f"{path}: {problem}; a finished run has one in its folder `lora`{advice}")
 
 
 def name_lora(path: Path) -> str:

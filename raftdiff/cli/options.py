@@ -370,24 +370,32 @@ def add_score_options(parser: ArgumentParser) -> None:
         help="a folder of images with a metadata.jsonl (`file_name`, `text`), or a table of texts "
         "(`prompt`, `completion`)",
     )
+    add_reader_settings(parser)
     add_rewards(parser, required=True)
     add_allow_code(parser)
+
+
+def add_reader_settings(parser: ArgumentParser) -> None:
+    """Add the settings that the errors of the readers advise, also under the names that they have in a run."""
+    parser.add_argument(
+        "--columns",
+        "--data.columns",
+        default="{}",
+        metavar="YAML",
+        help="column names, such as '{image: jpg, caption: title}'",
+    )
+    parser.add_argument(
+        "--uncaptioned",
+        "--data.uncaptioned",
+        choices=["skip", "empty"],
+        help="skip images without a caption, or use an empty one",
+    )
 
 
 def add_data_options(parser: ArgumentParser) -> None:
     """Add the options of `raftdiff data`."""
     parser.add_argument("path", type=expanduser, help="your data, as in `data.path` of a run")
-    parser.add_argument(
-        "--columns",
-        default="{}",
-        metavar="YAML",
-        help="column names (`data.columns`), such as '{image: jpg, caption: title}'",
-    )
-    parser.add_argument(
-        "--uncaptioned",
-        choices=["skip", "empty"],
-        help="skip images without a caption, or use an empty one (`data.uncaptioned`)",
-    )
+    add_reader_settings(parser)
     parser.add_argument(
         "--size", type=positive_int, default=1024, help="the model's resolution in pixels (default: 1024)"
     )

@@ -14,10 +14,13 @@ import torch
 
 from raftdiff.assembly.devices import get_default_device
 from raftdiff.assembly.rewards import build_reward
+from raftdiff.config.loading import validate_settings
 from raftdiff.config.overrides import read_rewards
 from raftdiff.config.schema import DataConfig
+from raftdiff.config.yaml_io import parse_yaml
 from raftdiff.core.class_reward import NO_CLASS, ClassReward
-from raftdiff.core.errors import short_repr
+from raftdiff.core.commands import advise_download
+from raftdiff.core.errors import DataError, short_repr
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.caption_tables import SCORES_FILE
 from raftdiff.data.user_data import load_texts, read_folder
@@ -44,13 +47,14 @@ class _ScoredItem:
 def run(args: Namespace, console: Console) -> None:
     """Score all samples with each reward in turn, print the means, and write the scores to a CSV file."""
     reward_configs = read_rewards(args)
+    data = _read_data_settings(args)
     is_text = os.path.isfile(args.path)  # `Path.is_file` would raise for a name that is too long
     items: dict[str, _ScoredItem] = {}
     columns = []
     share_lines = []
     table = Table("reward", "mean", "95% interval", "scored")
     with TemporaryDirectory() as input_images_folder:
-        read_samples = _read_texts(args.path) if is_text else read_folder(args.path, Path(input_images_folder))
+        read_samples = _read_texts(data) if is_text else read_folder(args.path, Path(input_images_folder), data)
 
         def read_and_record() -> Iterator[Sample]:
             for sample, output in read_samples():
@@ -93,6 +97,15 @@ def run(args: Namespace, console: Console) -> None:
     console.print(f"scores of each sample: {file}")
 
 
+def _read_data_settings(args: Namespace) -> DataConfig:
+    """Return the settings of the samples to score, which must be local because the scores are written beside them."""
+    if advice := advise_download(args.path, "dataset"):
+        raise DataError(f"{args.path}: score reads only local files{advice}; for texts, then give one of its files")
+    columns = parse_yaml(args.columns, where="--columns")
+    settings = {"path": str(args.path), "columns": columns, "uncaptioned": args.uncaptioned}
+    return validate_settings(DataConfig, settings, where="raftdiff score")
+
+
 def _describe_shares(
     reward: ClassReward, class_N: torch.Tensor, prompts: Sequence[Prompt], seeds: Sequence[str]
 ) -> list[str]:
@@ -121,10 +134,10 @@ def _label_seed(sample_id: str, prompt: Prompt) -> str:
     return sample_id if seed in (None, "") else f"seed {seed}"
 
 
-def _read_texts(path: Path) -> Callable[[], Iterable[tuple[Sample, str]]]:
+def _read_texts(data: DataConfig) -> Callable[[], Iterable[tuple[Sample, str]]]:
     """Read texts with prompts. Like `read_folder`, return a function that lists the samples with their outputs."""
     samples = []
-    for index, (prompt, *completions) in enumerate(load_texts(DataConfig(path=str(path)), is_scored=True)):
+    for index, (prompt, *completions) in enumerate(load_texts(data, is_scored=True)):
         [text] = completions
         samples.append((Sample(id=f"{index:06d}", prompt=prompt, seed=0, text=text), text))
     return lambda: samples

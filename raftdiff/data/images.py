@@ -79,6 +79,8 @@ def open_image(where: str, source: bytes | Path) -> Iterator[ImageFile.ImageFile
             yield image
     except DataError as error:
         raise DataError(f"{where}: {error}") from None
+    except (Image.DecompressionBombError, Image.DecompressionBombWarning):  # Pillow's limits are above ours
+        raise DataError(f"{where}: the image has too many pixels (at most {MAX_PIXELS}); scale it down") from None
     except Exception as error:  # Pillow raises almost any exception for a corrupt file
         reason = truncate(str(error)) or type(error).__name__
         if isinstance(error, UnidentifiedImageError):

@@ -7,6 +7,7 @@ import hashlib
 import json
 import math
 import os
+import re
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -40,6 +41,7 @@ LOG_PROB_ADVICE = (
     "use a server that has them, such as vLLM or llama.cpp, or set its option `logprobs: false` to count every answer "
     "as certain"
 )
+LEADING_ANSWER = re.compile(r"""[*_"'`(\[]*\w+(?:[*_"'`)\].,:;!。]+(?:\s|$)|\s*\n|$)""")  # unlike "No doubt" or "1.5"
 PROBE_MESSAGES = [{"role": "user", "content": "What is the capital of France? Answer with one word."}]
 PROBE_WRONG_ANSWER = "7"  # a model gives it only if the server enforces it
 
@@ -353,11 +355,20 @@ def _read_text(choice: Json, *, thinks: bool = False, length_option: str = "max_
 
 
 def _to_certain_answer(text: str, answers: Sequence[str]) -> Answer:
-    """Give all probability to the answer that is the text. Raise RequestError if there is none."""
-    chosen = match_answer(text, answers)
+    """Give all probability to the answer that a reply gives. Raise RequestError if there is none."""
+    chosen = match_answer(text, answers) or _read_dressed_answer(text, answers)
     if chosen is None:
         raise RequestError(f"the judge returned {text[:40]!r} instead of one of {', '.join(answers)}")
     return {answer: 0.0 if answer == chosen else -math.inf for answer in answers}
+
+
+def _read_dressed_answer(text: str, answers: Sequence[str]) -> str | None:
+    """Return the answer of a reply such as `Yes.`, `**A**` or `No, it is blue`, unless it names another one too."""
+    if not LEADING_ANSWER.match(text):
+        return None
+    words = [word.lower() if len(word) > 1 else word for word in re.findall(r"\w+", text)]
+    named = {match_answer(word, answers) for word in words} - {None}
+    return match_answer(words[0], answers) if len(named) == 1 else None
 
 
 def _is_valid_answer(cached: Json, answers: Sequence[str]) -> bool:

@@ -157,6 +157,8 @@ def run_advised_command(folder: Path) -> Path:
         ({"rewards": [{"name": "jpeg", "weight": -2}]}, True),
         ({"algorithm": {"name": "dpo"}}, True),
         ({"adapter": {"rank": 4}}, False),
+        # From the LoRA, a milder run would keep its whole update, and the penalty would hold it there.
+        ({"algorithm": {"options": {"kl_weight": 50.0}}}, False),
     ],
 )
 def test_refusal_gives_a_command_that_applies_the_change(finished_run, tmp_path, changes, continues):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
+import shutil
 
 import pytest
 from PIL import Image
@@ -120,3 +122,39 @@ def test_advice_on_wrapped_rows_gives_the_rows(tmp_path, field, rows):
     file = write_rows(tmp_path / "rows.json", {"type": "text2text", field: rows})
     assert re.search(f"'{field}'.*give a list of rows", run_cli_failing("data", file))
     assert [prompt.text for prompt in load_prompts(write_rows(file, rows))] == ["a", "c"]
+
+
+@pytest.mark.parametrize("size", [(12_000, 9_000), (16_320, 12_240)])
+def test_photo_of_a_phone_with_too_many_pixels_is_to_be_scaled_down(tmp_path, monkeypatch, size):
+    monkeypatch.chdir(tmp_path)
+    Image.new("1", size).save("photo.png")
+    result = run_cli("data", ".", "--uncaptioned=empty")
+    assert "(at most 64000000); scale it down" in result.err
+    assert "attack" not in result.out + result.err
+    Image.new("1", (size[0] // 100, size[1] // 100)).save("photo.png")
+    assert run_cli("data", ".", "--uncaptioned=empty").code == 0
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("value", "count"), [("skip", "3/3"), ("empty", "4/4")])
+def test_score_takes_the_advised_setting_for_missing_captions(photos, value, count):
+    (photos / "4.jpg").unlink()
+    assert "set data.uncaptioned to skip or empty" in run_cli_failing("score", photos, "--reward=jpeg")
+    assert count in run_cli("score", photos, "--reward=jpeg", "--data.uncaptioned", value).out
+
+
+@pytest.mark.integration
+def test_score_takes_the_advised_setting_for_other_columns(tmp_path):
+    file = write_rows(tmp_path / "texts.jsonl", {"question": "2+2", "answer": "four"})
+    assert "data.columns" in run_cli_failing("score", file, "--reward=length")
+    result = run_cli("score", file, "--reward=length", "--data.columns", "{prompt: question, completion: answer}")
+    assert "1/1" in result.out
+
+
+@pytest.mark.integration
+def test_score_of_a_hub_id_works_after_the_advised_download(photos, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    command = shlex.split(run_cli_failing("score", "me/photos", "--reward=jpeg").split("`")[1])
+    assert command[:-1] == ["hf", "download", "me/photos", "--repo-type", "dataset", "--local-dir"]
+    shutil.copytree(photos, command[-1], ignore=shutil.ignore_patterns("3.*", "4.*"))
+    assert "3/3" in run_cli("score", "me/photos", "--reward=jpeg").out

@@ -114,6 +114,10 @@ def test_lasting_rate_limit_stops_the_run(tmp_path):
     "response",
     [
         make_error(429, "You exceeded your current quota", code="insufficient_quota"),
+        make_error(429, "Your balance is empty", code="credit_balance_exhausted"),
+        make_error(429, "Limit reached", code="project_spend_limit_exceeded"),
+        make_error(429, "Limit reached", code=None, type="organization_usage_limit_exceeded"),
+        make_error(429, "No quota", code=None, type="insufficient_quota"),
         make_error(402, "Insufficient credits", code=402),
         make_gemini_limit("GenerateRequestsPerDayPerProjectPerModel"),
     ],
@@ -122,6 +126,35 @@ def test_exhausted_quota_stops_at_once(response, tmp_path):
     with serve_replies(lambda request: response) as (server, url), pytest.raises(EndpointError, match="no quota"):
         ask(url, tmp_path, 16)
     assert len(server.requests) <= 2  # the next one may have been on its way
+
+
+def test_rate_limit_is_waited_for(tmp_path):
+    replies = iter([make_error(429, "Slow down", code="rate_limit_exceeded", type="tokens"), answer_b({})])
+    with serve_replies(lambda request: next(replies)) as (_, url):
+        assert ask(url, tmp_path, backoff_s=0.01) == [LOG_PROBS]
+
+
+def test_overloaded_service_works_when_it_is_asked_later(tmp_path):
+    with serve_replies(lambda request: make_error(503, "The engine is overloaded")) as (server, url):
+        with pytest.raises(EndpointError, match=r"stays unavailable .*: resume later$"):
+            ask(url, tmp_path, retries=1, backoff_s=0.01)
+        server.reply = answer_b
+        assert ask(url, tmp_path) == [LOG_PROBS]
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        *((text, "Yes") for text in ("Yes.", "**Yes**", "YES!", '"yes"', "Yes, it is red.", "Yes\nIt is red.")),
+        ("No.", "No"),
+        *((text, None) for text in ("No doubt.", "Yes, or no.", "Yes/No", "Yes?", "Maybe.")),
+    ],
+)
+def test_answer_without_log_probabilities_may_have_punctuation(text, expected, tmp_path):
+    with serve_replies(lambda request: make_chat_completion(text)) as (_, url):
+        judge = EndpointJudge("m", base_url=url, cache=tmp_path / "cache.sqlite", logprobs=False)
+        [answer] = judge.ask([Question(system_prompt="", content=("Red?",), answers=("Yes", "No"))])
+    assert (answer and max(answer, key=answer.__getitem__)) == expected
 
 
 @pytest.mark.parametrize("value", [-9999.0, -math.inf])

@@ -27,6 +27,8 @@ from raftdiff.storage.run_status import is_finished
 SHAPE_SETTINGS = {"method", "rank", "targets", "text_encoders"}  # of `adapter`; `init_from` cannot change them
 DEVICE_SETTINGS = ("device", "dtype", "quantization", "attention", "offload", "compile")  # of `model`
 DEVICE_OPTIONS = ("device", "dtype")  # of a reward
+PENALTY_OPTIONS = ("kl_weight", "kl_target", "beta")  # of an algorithm
+STEP_SETTINGS = ("learning_rate", "target_drift")  # of `training`
 
 
 @contextmanager
@@ -95,17 +97,32 @@ def _find_saved_lora(paths: RunPaths) -> Path | None:
 
 
 def _find_lora_to_continue(run: Run) -> Path | None:
-    """Return the saved LoRA, unless the change is to its shape or to what it started from."""
+    """Return the saved LoRA, unless the change is to its shape, to what it started from, or to how far it may go."""
     paths = run.config.paths
     lora = _find_saved_lora(paths)
     if lora is None:
         return None
     adapter = run.config.adapter
     previous = load_checkpoint_config(paths) or run.config
+    if _changes_restraint(previous, run.config):
+        return None
     if read_meta(lora)["fingerprint"] != run.policy.fingerprint() and not _differs_in_rounding(previous, run.config):
         return None
     has_same_shape = adapter.model_dump(include=SHAPE_SETTINGS) == previous.adapter.model_dump(include=SHAPE_SETTINGS)
     return lora if has_same_shape and adapter.method != "full" else None
+
+
+def _changes_restraint(old: RunConfig, new: RunConfig) -> bool:
+    """Return whether a run is to take smaller steps, or to stay at another distance from its start.
+
+    Continuing would keep all that the LoRA has learned, and measure the distance from there.
+    """
+    if old.algorithm.name != new.algorithm.name:
+        return False
+    if any(old.algorithm.options.get(name) != new.algorithm.options.get(name) for name in PENALTY_OPTIONS):
+        return True
+    step_sizes = [(getattr(old.training, name), getattr(new.training, name)) for name in STEP_SETTINGS]
+    return any({type(before), type(after)} == {float} and after < before for before, after in step_sizes)
 
 
 def _differs_in_rounding(old: RunConfig, new: RunConfig) -> bool:

@@ -70,6 +70,10 @@ class _RequestTimeoutError(RequestError):
     """A timeout, because the request is slow or the server hangs."""
 
 
+class _UnavailableError(RequestError):
+    """The server runs, and answers that it is overloaded or still loading. A proxy sends no such error."""
+
+
 class NotFoundError(ConfigError):
     """The server does not know the URL or the model (HTTP 404)."""
 
@@ -235,9 +239,12 @@ class Endpoint:
         if isinstance(last_error, _RequestTimeoutError) and not await self._is_alive(client):
             last_error.unreachable = True
         reason = self._sanitize(str(last_error))
+        if isinstance(last_error, _UnavailableError):
+            raise EndpointError(f"the {self._server_name} at {self.url} stays unavailable ({reason}): resume later")
         if last_error.unreachable:
             raise EndpointError(
-                f"cannot reach {self.url} ({reason}): start the {self._server_name} there, or change {self._setting}"
+                f"cannot reach {self.url} ({reason}): start the {self._server_name} there if it is yours, or else "
+                f"resume later or change {self._setting}"
             )
         return RequestError(reason, status=last_error.status)
 
@@ -303,7 +310,8 @@ class Endpoint:
         """Return a RequestError, or an error that ends the batch if its other requests would fail too."""
         server = f"the {self._server_name} at {self.url}"
         detail = self._sanitize(body.decode("utf-8", errors="replace"))[:200]
-        error = read_server_error(body) or ServerError()
+        error_in_body = read_server_error(body)
+        error = error_in_body or ServerError()
         if status == 401 and self._credentials.key_advice:
             return ConfigError(f"{server} asks for a key (HTTP 401){self._credentials.key_advice}")
         if status == 401:
@@ -312,8 +320,10 @@ class Endpoint:
             model = f" or the model {request['model']!r}" if "model" in request else ""
             return NotFoundError(f"{server} does not know this URL{model} (HTTP 404: {detail}){self._advice}")
         if status == PAYMENT_REQUIRED_STATUS or error.is_out_of_quota:
-            return EndpointError(f"{server} has no quota left for you (HTTP {status}: {detail}): raise it, and resume")
-        return RequestError(
+            advice = "add credit or raise the limit, and resume"
+            return EndpointError(f"{server} has no quota left for you (HTTP {status}: {detail}): {advice}")
+        is_unavailable = status in SERVER_DOWN_STATUSES and error_in_body is not None
+        return (_UnavailableError if is_unavailable else RequestError)(
             f"HTTP {status}: {detail}{self._credentials.key_advice if status == 403 else ''}",
             retryable=status in (REQUEST_TIMEOUT_STATUS, RATE_LIMIT_STATUS) or status >= 500,
             after=max(retry_after_s, error.delay_s),

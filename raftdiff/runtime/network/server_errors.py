@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+import re
 from contextlib import suppress
 
 from pydantic import BaseModel, Field
 
 RATE_LIMIT_STATUS = 429
 PAYMENT_REQUIRED_STATUS = 402  # OpenRouter's, for an account without credit
-NO_QUOTA_CODE = "insufficient_quota"  # OpenAI's, with status 429
+# OpenAI's codes and types for an account that is empty, or at a limit of its spending or usage
+NO_QUOTA = re.compile(r"insufficient_quota|credit_balance_exhausted|billing_\w+|\w+_limit_exceeded")
+PASSING_LIMIT = re.compile(r"rate_|concurren|context|token|request")  # per minute, or for one request
 DAILY_QUOTA = "PerDay"  # in the ids of Gemini's quotas, such as GenerateRequestsPerDayPerProjectPerModel
 
 
@@ -28,6 +31,7 @@ class ServerError(BaseModel):
     """The field `error` of a response."""
 
     code: int | str | None = None
+    type: int | str | None = None
     details: list[_Detail] = []
 
     @property
@@ -44,7 +48,9 @@ class ServerError(BaseModel):
     def is_out_of_quota(self) -> bool:
         """Whether the limit that was reached outlasts any retry."""
         quota_ids = [violation.quota_id for detail in self.details for violation in detail.violations]
-        return self.code == NO_QUOTA_CODE or any(DAILY_QUOTA in quota_id for quota_id in quota_ids)
+        names = [str(self.code), str(self.type)]
+        is_exhausted = any(NO_QUOTA.fullmatch(name) and not PASSING_LIMIT.search(name) for name in names)
+        return is_exhausted or any(DAILY_QUOTA in quota_id for quota_id in quota_ids)
 
 
 def read_server_error(body: bytes) -> ServerError | None:

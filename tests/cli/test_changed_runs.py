@@ -157,8 +157,6 @@ def run_advised_command(folder: Path) -> Path:
         ({"rewards": [{"name": "jpeg", "weight": -2}]}, True),
         ({"algorithm": {"name": "dpo"}}, True),
         ({"adapter": {"rank": 4}}, False),
-        # From the LoRA, a milder run would keep its whole update, and the penalty would hold it there.
-        ({"algorithm": {"options": {"kl_weight": 50.0}}}, False),
     ],
 )
 def test_refusal_gives_a_command_that_applies_the_change(finished_run, tmp_path, changes, continues):
@@ -169,6 +167,15 @@ def test_refusal_gives_a_command_that_applies_the_change(finished_run, tmp_path,
     assert config.adapter.init_from == (str(folder / "lora") if continues else None)
     edit(new_folder, **changes)
     assert load_config(new_folder / "config.yaml") == config
+
+
+def test_run_with_a_higher_kl_weight_starts_from_the_base_model(finished_run, tmp_path):
+    folder = shutil.copytree(finished_run, tmp_path / "first")
+    options = load_config(folder / "config.yaml").algorithm.options
+    edit(folder, algorithm={"options": options | {"kl_weight": 50.0}})
+    config = load_config(run_advised_command(folder) / "config.yaml")
+    assert config.algorithm.options["kl_weight"] == 50
+    assert config.adapter.init_from is None  # the penalty would hold the run at that LoRA
 
 
 @pytest.mark.parametrize(

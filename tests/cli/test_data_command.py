@@ -106,8 +106,8 @@ def test_summary_of_texts_names_the_columns_that_are_not_used(tmp_path, monkeypa
         ("p.csv", "prompt", "a red circle"),
     ],
 )
-@pytest.mark.parametrize("title", ["Prompts", "Exported note"])
-def test_header_below_too_many_notes_names_the_limit(tmp_path, name, header, row, title):
+def test_header_below_too_many_notes_names_the_limit(tmp_path, name, header, row):
+    title = "Prompts" if name == "p.csv" else "Exported notes"  # the first would pass for the header
     (tmp_path / name).write_text("\n".join([title, *(f"note {index}" for index in range(20)), header, row]))
     assert re.search("line 22: .* at most 20 lines above", run_cli_failing("data", tmp_path / name))
     (tmp_path / "p.csv").write_text("\n".join([*(f"note {index}" for index in range(20)), header, row]))

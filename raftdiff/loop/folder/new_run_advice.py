@@ -28,7 +28,7 @@ SHAPE_SETTINGS = {"method", "rank", "targets", "text_encoders"}  # of `adapter`;
 DEVICE_SETTINGS = ("device", "dtype", "quantization", "attention", "offload", "compile")  # of `model`
 DEVICE_OPTIONS = ("device", "dtype")  # of a reward
 PENALTY_OPTIONS = ("kl_weight", "kl_target", "beta")  # of an algorithm
-STEP_SETTINGS = ("learning_rate", "target_drift")  # of `training`
+STEP_SETTINGS = {"learning_rate", "target_drift"}  # of `training`
 
 
 @contextmanager
@@ -121,8 +121,8 @@ def _changes_restraint(old: RunConfig, new: RunConfig) -> bool:
         return False
     if any(old.algorithm.options.get(name) != new.algorithm.options.get(name) for name in PENALTY_OPTIONS):
         return True
-    step_sizes = [(getattr(old.training, name), getattr(new.training, name)) for name in STEP_SETTINGS]
-    return any({type(before), type(after)} == {float} and after < before for before, after in step_sizes)
+    before, after = (config.training.model_dump(include=STEP_SETTINGS) for config in (old, new))
+    return any({type(before[name]), type(after[name])} == {float} and after[name] < before[name] for name in before)
 
 
 def _differs_in_rounding(old: RunConfig, new: RunConfig) -> bool:

@@ -15,6 +15,8 @@ LINT := $(STAMP)-lint
 DOCS := $(STAMP)-docs
 # SDXL's watermarker, for targets that build pipelines as they are published: `target: $(TEST) $(WATERMARK)`.
 WATERMARK := $(STAMP)-watermark
+# For the utilization of a real GPU.
+NVML := $(STAMP)-nvml
 DEV := $(STAMP)-dev
 
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
@@ -72,6 +74,10 @@ $(APP) $(TEST) $(BROWSER) $(LINT) $(DOCS) $(DEV): $(STAMP)-%: pyproject.toml con
 # invisible-watermark requires opencv-python, which needs libGL and overwrites the headless build that rapidocr has.
 $(WATERMARK): pyproject.toml constraints.txt | $(BIN)/python
 	@$(PIP) -c constraints.txt --no-deps invisible-watermark pywavelets opencv-python-headless
+	@touch $@
+
+$(NVML): | $(BIN)/python
+	@$(PIP) nvidia-ml-py
 	@touch $@
 
 demo: $(PACKAGE) ## Align the toy model from start to finish, on any laptop.
@@ -198,8 +204,8 @@ dry-run: $(TEST) $(WATERMARK) ## Run the large presets and the T4 notebook at fu
 	@$(BIN)/python -m tools.simulated_gpu.dry_run $(DRY_RUN_OPTIONS) $(SCENARIOS)
 
 gpu-check: export HF_HUB_OFFLINE = $(if $(EXPERIMENT),0,1)
-gpu-check: $(TEST) ## Check this GPU in 20 minutes, for a report to attach to an issue. EXPERIMENT=1 trains SD 1.5 for an hour.
-	@$(BIN)/python -m benchmarks.gpu_check $(if $(EXPERIMENT),--experiment)
+gpu-check: $(TEST) $(NVML) ## Time the large presets on this GPU, for a report to attach to an issue. EXPERIMENT=1 trains SD 1.5 for an hour.
+	@$(BIN)/python -m $(if $(EXPERIMENT),benchmarks.gpu_experiment,benchmarks.gpu_check $(PARTS))
 
 test-app: $(BROWSER) ## Test the web app in a real browser; installs playwright, and chromium on Debian.
 	@command -v chromium >/dev/null || command -v google-chrome >/dev/null \

@@ -1,64 +1,66 @@
-"""Measure time, memory and FLOP/s on this machine.
-
-On a CPU seconds are those of computing, which other processes change less than those of the clock.
-"""
+"""Describe this machine, and measure time and memory on it."""
 
 from __future__ import annotations
 
+import os
+import platform
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from importlib.metadata import version
 from pathlib import Path
+from typing import Any
 
+import psutil
 import torch
 
-from raftdiff.runtime.devices.precision import DTYPES
+import raftdiff
+from raftdiff.core.errors import UnsupportedDeviceError
 
 HAS_GPU = torch.cuda.is_available()
+IS_SIMULATED = HAS_GPU and "SIMULATED_GPU_COUNT" in os.environ
+LIBRARIES = ("torch", "diffusers", "transformers", "peft", "accelerate")
+NUM_WARMUP_CALLS = 2  # they compile, and cuDNN tries its algorithms
+NUM_TIMED_CALLS = 3
 
 
-def clock() -> float:
+def describe_machine() -> dict[str, Any]:
+    """Describe the GPU, the host and the versions, without anything that identifies the user.
+
+    Raises:
+        UnsupportedDeviceError: there is no GPU.
+    """
     if not HAS_GPU:
-        return time.process_time()
+        raise UnsupportedDeviceError("torch sees no GPU here; `raftdiff doctor` may say why")
+    properties = torch.cuda.get_device_properties()
+    versions = {"raftdiff": raftdiff.__version__, "python": platform.python_version(), "cuda": torch.version.cuda}
+    return {
+        "gpu": properties.name,
+        "gpu_is_simulated": IS_SIMULATED,
+        "gpu_memory_gb": round(properties.total_memory / 1e9, 1),
+        "compute_capability": f"{properties.major}.{properties.minor}",
+        "system": "WSL" if "microsoft" in platform.release().lower() else platform.system(),
+        "cpu_cores": os.cpu_count(),
+        "host_memory_gb": round(psutil.virtual_memory().total / 1e9, 1),
+        "versions": versions | {name: version(name) for name in LIBRARIES},
+    }
+
+
+def time_calls(function: Callable[[], object]) -> float:
+    """Return the mean seconds of a call that computes on the GPU, after a warm-up."""
+    for _ in range(NUM_WARMUP_CALLS):
+        function()
     torch.cuda.synchronize()
-    return time.perf_counter()
+    start = time.perf_counter()
+    for _ in range(NUM_TIMED_CALLS):
+        function()
+    torch.cuda.synchronize()
+    return (time.perf_counter() - start) / NUM_TIMED_CALLS
 
 
 def get_memory_usage(peak: bool = False) -> float:
-    """Bytes of the GPU's allocator or, without a GPU, of resident memory (Linux): now, or at most since
-    `reset_peak_memory`."""
+    """Return the bytes of the GPU's allocator or, without a GPU, of resident memory (Linux): now, or at the peak."""
     if HAS_GPU:
         return torch.cuda.max_memory_allocated() if peak else torch.cuda.memory_allocated()
     name = "VmHWM" if peak else "VmRSS"
     [line] = [line for line in Path("/proc/self/status").read_text().splitlines() if line.startswith(name)]
     return float(line.split()[1]) * 1024
-
-
-def reset_peak_memory() -> None:
-    if HAS_GPU:
-        torch.cuda.reset_peak_memory_stats()
-    else:
-        Path("/proc/self/clear_refs").write_text("5")
-
-
-def measure_matmul_rate(dtype: str, size: int = 8192 if HAS_GPU else 1024) -> float:
-    """Operations a second in the best of ten products of large square matrices."""
-    device = "cuda" if HAS_GPU else "cpu"
-    a, b = (torch.randn(size, size, device=device, dtype=DTYPES[dtype]) for _ in range(2))
-    seconds = []
-    for _ in range(11):
-        began = clock()
-        a @ b
-        seconds.append(clock() - began)
-    return 2 * size**3 / min(seconds[1:])
-
-
-def make_optimizer_step(parameters: Sequence[torch.nn.Parameter]) -> Callable[[torch.Tensor], None]:
-    """A function that updates the parameters by the gradient of a loss."""
-    optimizer = torch.optim.AdamW(parameters, lr=1e-5)
-
-    def step(loss: torch.Tensor) -> None:
-        loss.backward()
-        optimizer.step()
-        optimizer.zero_grad(set_to_none=True)
-
-    return step

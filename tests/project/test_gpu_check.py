@@ -1,236 +1,307 @@
-"""`make gpu-check` writes one file, also when a check fails, and never calls a simulated figure measured."""
+"""`make gpu-check` measures what it says, and keeps its figures when a part fails."""
 
 from __future__ import annotations
 
+import gzip
 import json
+import math
 import os
-import signal
 import subprocess
 import sys
 import time
-from dataclasses import replace
 from pathlib import Path
-from unittest.mock import Mock
-from zipfile import ZipFile
 
 import pytest
+import torch
+from safetensors.torch import load_file, save_file
+from transformers import LlamaConfig, LlamaForCausalLM
 
 import raftdiff
-from benchmarks import gpu_check, gpu_learning
-from raftdiff.assembly.resolve import resolve
+from benchmarks import gpu_experiment
+from benchmarks.gpu_check import __main__ as command
+from benchmarks.gpu_check import bare, gradients, learning, rounds, text
+from benchmarks.gpu_check.part import Part
+from benchmarks.gpu_check.random_weights import randomize_file
+from benchmarks.gpu_check.stage_timer import StageTimer
+from benchmarks.gpu_check.tables import print_beside_bare
 from raftdiff.config.loading import load_preset
-from raftdiff.core.errors import TrainingError
-from raftdiff.planning.gpus import find_gpu
-from raftdiff.runtime.processes.interrupts import Interrupted
-from support.gpu import needs_gpu, needs_simulation
-from support.timeouts import HANG_TIMEOUT_S
-from tools.simulated_gpu.dry_run.runner import T4
-from tools.simulated_gpu.environment import build_environment
+from raftdiff.config.overrides import override_config
+from raftdiff.core.errors import ConfigError, TrainingError
+from raftdiff.core.types import StageCost
+from support.gpu import needs_gpu
+from support.rounding import assert_all_same, assert_same
+from support.tiny_models import FAMILIES
 
-needs_fork = pytest.mark.skipif(gpu_check.HAS_GPU, reason="processes are forked, which a GPU does not survive")
-
-
-def read_summary(archive):
-    with ZipFile(archive) as files:
-        return json.loads(files.read("summary.json"))
-
-
-@needs_fork
-@pytest.mark.slow
-def test_tiny_models_are_compared_with_plain_code(tmp_path):
-    file = tmp_path / "figures.json"
-    options = ["--tiny", "--models", "sdxl", "llama8b", "--cases", "--json", str(file)]
-    # A fork of this process would inherit the state of torch's threads from earlier tests.
-    subprocess.run([sys.executable, "-m", "benchmarks.gpu_check", *options], cwd=gpu_check.ROOT, check=True)
-    figures = json.loads(file.read_text())["results"]
-    assert [(one["model"], one["stage"], one["batch_size"]) for one in figures] == [
-        ("sdxl", "sampling", 4),
-        ("sdxl", "training", 2),
-        ("llama8b", "sampling", 4),
-        ("llama8b", "training", 2),
-    ]
-    assert all(one["measured"][key] > 0 for one in figures for key in ("seconds", "plain_seconds", "utilization"))
+ROOT = Path(__file__).resolve().parents[2]
+SHORT_ROUNDS = (
+    "--prompts.per_round=2",
+    "--sampling.samples_per_prompt=2",
+    "--sampling.num_inference_steps=2",
+    "--sampling.rollout_steps=2",
+    "--evaluation.seeds_per_prompt=1",
+)
+TINY_LLAMA = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2}
+TINY_TEXT = text.Workload(shape=TINY_LLAMA | {"vocab_size": 1536}, rows=3, prompt=8, written=5, training_rows=3)
 
 
-@needs_gpu
-@needs_simulation
-def test_simulated_t4_reports_nothing_as_measured(tmp_path):
-    command = [sys.executable, "-m", "benchmarks.gpu_check", "--tiny", "--models=sd15", "--cases"]
-    subprocess.run(command, env=build_environment(T4), cwd=tmp_path, check=True)
-
-    report = json.loads((tmp_path / "gpu-check.json").read_text())
-    assert report["failures"] == {}
-    assert report["machine"]["gpu_is_simulated"]
-    assert report["machine"]["dtype"] == "fp16"
-    assert [result["measured"] for result in report["results"]] == [{}, {}]
-    assert all(result["simulated"]["peak_gb"] > 0 for result in report["results"])
+def make_part(folder, name, **fields):
+    kind, target = name.split(":")
+    return Part(kind=kind, target=target, report_path=folder / "report.json", output=folder, **fields)
 
 
-@needs_gpu
-@needs_simulation
-@pytest.mark.slow
-def test_short_case_runs_in_dtype_of_simulated_t4(tmp_path):
-    command = [sys.executable, "-m", "benchmarks.gpu_check", "--tiny", "--models", "--cases=unet"]
-    subprocess.run(command, env=build_environment(T4), cwd=tmp_path, check=True)
-
-    report = json.loads((tmp_path / "gpu-check.json").read_text())
-    assert report["learning"]["unet"]["dtype"] == "fp16"
-    assert {check["outcome"] for check in report["learning"]["unet"]["checks"]} == {"passed"}
+# -- the command -------------------------------------------------------------------------------------------------------
 
 
-@needs_gpu
-@needs_simulation
-@pytest.mark.slow
-def test_experiment_runs_on_simulated_t4(tmp_path):
-    command = [sys.executable, "-m", "benchmarks.gpu_check", "--tiny", "--experiment"]
-    subprocess.run(command, env=build_environment(T4), cwd=tmp_path, check=True)
-
-    summary = read_summary(tmp_path / "gpu-experiment.zip")
-    assert summary["finished"]
-    assert summary["machine"]["gpu_is_simulated"]
-    assert [run["dtype"] for run in summary["runs"].values()] == ["fp16"] * 4
-
-
-@pytest.mark.slow
-def test_measurement_stands_beside_simulated_and_computed_figures(monkeypatch):
-    policy = gpu_check.tiny_policy("sd15")
-    monkeypatch.setattr(gpu_check, "make_policy", lambda *_: policy)
-    monkeypatch.setattr(gpu_check, "DTYPE", "fp16")
-    monkeypatch.setitem(gpu_check.WORKLOADS, "sd15", replace(gpu_check.WORKLOADS["sd15"], dtype="fp16"))
-    monkeypatch.setattr(gpu_check, "measure_matmul_rate", lambda _: 1e12)
-    monkeypatch.setattr(gpu_check, "detect_local_gpu", lambda _: find_gpu("T4"))
-
-    sampling, _ = gpu_check.compare("sd15", tiny=False)
-
-    assert sampling.measured["seconds"] > 0
-    assert sampling.simulated == json.loads(gpu_check.SIMULATED_PEAKS.read_text())["fp16"]["sd15"]["sampling"]
-    # Four images, each with four passes of 0.07 s (published) and a decoding: 2.5 TFLOP at 28% of 8.1 TFLOPS.
-    assert sampling.computed["seconds"] == pytest.approx(4 * (4 * 0.07 + 2.5 / (0.28 * 8.1)), rel=0.15)
-
-
-@needs_fork
-def test_failure_is_saved_without_paths(tmp_path, monkeypatch):
-    file = tmp_path / "report.json"
-    monkeypatch.setattr(sys, "argv", ["gpu_check", "--tiny", "--models=sd15", "--cases", f"--json={file}"])
-    monkeypatch.setattr(gpu_check, "compare", lambda *_: (tmp_path / "missing").read_text())
-
-    gpu_check.main()
-
-    assert json.loads(file.read_text())["failures"] == {"sd15": "FileNotFoundError"}
-    assert "/" not in file.read_text()
-
-
-def test_interrupted_check_leaves_unfinished_report(tmp_path, monkeypatch):
-    file = tmp_path / "report.json"
-    monkeypatch.setattr(sys, "argv", ["gpu_check", "--tiny", "--cases", f"--json={file}"])
-    monkeypatch.setattr(gpu_check, "measure_in_subprocess", Mock(side_effect=KeyboardInterrupt))
-
-    with pytest.raises(KeyboardInterrupt):
-        gpu_check.main()
-
-    assert json.loads(file.read_text())["finished"] is False
-
-
-@pytest.mark.integration
-@needs_fork
 @pytest.mark.parametrize(
-    ("end", "timeout_s", "reason"),
+    ("arguments", "message"),
     [
-        (lambda: os._exit(3), HANG_TIMEOUT_S, "its process ended with code 3"),
-        (lambda: time.sleep(60), 5, "not finished after 5 s"),
-        (lambda: [][0], HANG_TIMEOUT_S, "IndexError: list index out of range"),
+        (["round:sdxl-taste"], "no part"),
+        (["text:llama8b", "rounds:sdxl-tast"], "sdxl-tast"),
+        (["text:llama8b", "rounds:sdxl-taste", "--sampling.batch=4"], "sampling.batch"),
     ],
 )
-def test_failing_model_keeps_measurements(monkeypatch, end, timeout_s, reason):
-    def compare(model, tiny):
-        yield "sampling"
-        end()
+def test_typo_fails_before_any_part_runs(tmp_path, monkeypatch, arguments, message):
+    monkeypatch.setattr(sys, "argv", ["gpu_check", *arguments, f"--json={tmp_path / 'report.json'}"])
+    with pytest.raises(ConfigError, match=message):
+        command.main()
+    assert not (tmp_path / "report.json").exists()
 
-    monkeypatch.setattr(gpu_check, "compare", compare)
-    assert list(gpu_check.measure_in_subprocess("sd15", True, timeout_s)) == ["sampling", reason]
+
+def test_given_setting_wins_over_default(tmp_path):
+    part = make_part(tmp_path, "rounds:sdxl-taste", settings=("--seed=1",))
+    config = part.load_config({"seed": "2", "rounds": "3"})
+    assert (config.seed, config.rounds) == (1, 3)
+
+
+def test_part_beyond_time_limit_replaces_only_its_own_figures(tmp_path):
+    make_part(tmp_path, "bare:sdxl-taste").save(finished=True)
+    part = make_part(tmp_path, "text:llama8b")
+    part.save(finished=True, seconds=1)
+
+    assert not command.run_part(part, limit_s=0, weights_folder=None)
+
+    assert part.read_report() == {
+        "bare:sdxl-taste": {"finished": True},
+        "text:llama8b": {"finished": False, "failure": "not finished after 0 s"},
+    }
 
 
 @pytest.mark.slow
-def test_unfinished_gpu_tests_are_counted(tmp_path, monkeypatch):
-    (tmp_path / "test_late.py").write_text(
-        "import pytest, time\n"
-        "pytestmark = pytest.mark.gpu  # needs_gpu\n"
-        "def test_right(): pass\n"
-        "def test_wrong(): assert False\n"
-        "def test_long(): time.sleep(60)\n"
+def test_failure_is_saved_without_its_message(tmp_path, monkeypatch):
+    monkeypatch.delenv("LD_PRELOAD", raising=False)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    part = make_part(tmp_path, "text:llama8b")
+    assert not command.run_part(part, limit_s=600, weights_folder=None)
+    assert part.read() == {"finished": False, "failure": "UnsupportedDeviceError"}
+
+
+# -- rounds ------------------------------------------------------------------------------------------------------------
+
+
+@needs_gpu
+def test_command_times_and_traces_rounds_of_a_preset(tmp_path):
+    options = ["--json", tmp_path / "report.json", "--trace", tmp_path, "--timed-rounds=1", *SHORT_ROUNDS]
+    subprocess.run([sys.executable, "-m", "benchmarks.gpu_check", "rounds:shapes-clip", *options], cwd=ROOT, check=True)
+
+    report = (tmp_path / "report.json").read_text()
+    [figures] = json.loads(report).values()
+    assert figures["finished"]
+    assert figures["machine"]["gpu_is_simulated"] == ("SIMULATED_GPU_COUNT" in os.environ)
+    assert "/" not in report
+    start, first = figures["rounds"]
+    assert {"load", "trial", "evaluate"} <= start["stages"].keys()
+    assert first["samples"] == 4
+    sampling = first["stages"]["sample"]
+    assert sampling["passes"] == 4 * 2 * 2  # images, steps, guidance
+    assert sum(batch["calls"] * batch["rows"] for batch in sampling["batches"]) == sampling["passes"]
+    assert 0 < sampling["peak_gb"] < first["stages"]["train"]["peak_gb"] <= first["peak_gb"]
+    events = json.loads(gzip.decompress((tmp_path / "shapes-clip.json.gz").read_bytes()))["traceEvents"]
+    assert {"sample", "score", "train"} <= {event["name"] for event in events}
+
+
+@needs_gpu
+def test_time_outside_recorded_stages_is_other(monkeypatch):
+    now = 0.0
+    monkeypatch.setattr(time, "perf_counter", lambda: now)
+    timer = StageTimer("load")
+    now = 2.0
+    timer.start_stage("train")
+    now = 10.0
+
+    figures = timer.end_round([StageCost(stage="train", seconds=3), StageCost(stage="train", seconds=4)])
+
+    assert figures["seconds"] == 10
+    assert {name: stage["seconds"] for name, stage in figures["stages"].items()} == {"load": 2, "train": 7, "other": 1}
+
+
+@needs_gpu
+def test_utilization_belongs_to_the_current_stage(monkeypatch):
+    readings = []
+    monkeypatch.setattr(torch.cuda, "utilization", lambda: readings.append(80) or 80)
+    timer = StageTimer("load")
+    timer.start_stage("sample")
+    with timer.poll_utilization():
+        while not readings:
+            time.sleep(0.01)
+    stages = timer.end_round([])["stages"]
+    assert (stages["load"]["busy_percent"], stages["sample"]["busy_percent"]) == (None, 80)
+
+
+@pytest.mark.slow
+def test_planned_rounds_add_up_to_the_plan():
+    plan = raftdiff.plan_run(load_preset("sd15-aesthetic"), gpu="H100")
+    by_round = [rounds.get_planned_seconds(plan, round) for round in range(len(plan.rounds))]
+    assert sum(sum(seconds.values()) for seconds in by_round) == pytest.approx(sum(plan.seconds.values()))
+    assert by_round[1]["sample"] == pytest.approx(plan.seconds["sample"] / plan.config.rounds)
+
+
+@needs_gpu
+@pytest.mark.parametrize("name", ["model.safetensors", "model.pt"])
+def test_random_weights_keep_the_scale_of_activations(tmp_path, name):
+    zeros = {"weight": torch.zeros(64, 300).bfloat16(), "norm.weight": torch.zeros(4), "norm.bias": torch.ones(4)}
+    zeros["logit_scale"] = torch.zeros(())
+    path = tmp_path / name
+    if path.suffix == ".pt":
+        torch.save({"state_dict": zeros}, path)
+    else:
+        save_file(zeros, path, {"format": "pt"})
+
+    randomize_file(path)
+
+    weights = torch.load(path)["state_dict"] if path.suffix == ".pt" else load_file(path)
+    assert float(weights["weight"].float().std()) == pytest.approx(1 / math.sqrt(3 * 300), rel=0.03)
+    assert weights["norm.weight"].tolist() == [1] * 4
+    assert weights["norm.bias"].tolist() == [0] * 4
+
+
+# -- the bare libraries ------------------------------------------------------------------------------------------------
+
+
+def test_round_is_compared_with_its_own_passes(capsys):
+    stages = {
+        "sample": {"seconds": 20, "decodes": 4, "batches": [{"pass": "forward", "rows": 8, "calls": 10}]},
+        "train": {"seconds": 9, "batches": [{"pass": "training", "rows": 4, "calls": 5}]},
+        "preview": {"seconds": 100, "decodes": 4},
+        "other": {"seconds": 1},
+    }
+    seconds_per_row = {"decoding": 0.5, "compiled forward": 0.1, "compiled training": 0.5}
+    print_beside_bare(
+        {
+            "rounds:a": {"settings": {"model": {"path": "a", "dtype": "bf16"}}, "rounds": [{}, {"stages": stages}]},
+            "bare:a": {"model": {"path": "a"}, "seconds_per_row": seconds_per_row},
+            "bare:b": {"model": {"path": "b"}, "seconds_per_row": seconds_per_row},
+        }
     )
-    monkeypatch.setattr(gpu_check, "TESTS", tmp_path)
-    monkeypatch.setattr(gpu_check, "TESTS_S", 10)
-    assert gpu_check.check_correctness() == {"passed": 1, "failed": ["test_wrong"], "ended": "not finished after 10 s"}
+    [line] = capsys.readouterr().out.splitlines()
+    assert "30.0 s, 1.50 times the 20.0 s" in line
 
 
-# -- learning ----------------------------------------------------------------------------------------------------------
+@needs_gpu
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["sdxl", "sd3", "flux"])
+def test_bare_passes_compile_blocks_and_train_only_b(family):
+    pipeline = FAMILIES[family]().to("cuda")
+    denoiser = pipeline.unet if family == "sdxl" else pipeline.transformer
+    graphs = []
+
+    def record_graph(graph, inputs):
+        graphs.append(graph)
+        return graph.forward
+
+    with torch.compiler.set_stance(force_backend=record_graph):
+        names = [name for name, _ in bare.time_passes(denoiser, pipeline.vae, (32, 32), training_rows=2)]
+
+    assert names == ["decoding", "eager forward", "compiled forward", "eager training", "compiled training"]
+    assert len(graphs) >= 2
+    with_gradients = [name for name, parameter in denoiser.named_parameters() if parameter.grad is not None]
+    assert {name.split(".")[-3] for name in with_gradients} == {"lora_B"}
 
 
-@pytest.mark.integration
-@pytest.mark.verifies
-def test_short_case_reports_verdict_and_measurements_in_given_dtype():
-    [summary] = gpu_learning.train_short_case("unet", "bf16", tiny=True)
-    assert (summary["dtype"], summary["precision"]) == ("bf16", "bf16")
-    assert summary["verdict"] != "healthy"  # two prompts prove nothing
-    assert {"name": "the denoiser is deterministic", "outcome": "passed", "value": 0.0} in summary["checks"]
-    json.dumps(summary, allow_nan=False)
+# -- gradients ---------------------------------------------------------------------------------------------------------
 
 
+def test_errors_match_hand_computed_values():
+    expected = [torch.tensor([3.0]), torch.tensor([4.0]), torch.zeros(1)]
+    errors = gradients.compute_errors([torch.tensor([3.0]), torch.tensor([-4.0]), torch.zeros(1)], expected)
+    assert errors == pytest.approx(
+        {"cosine": -7 / 25, "relative_error": 8 / 5, "median_tensor_error": 1, "max_tensor_error": 2}
+    )
+
+
+def test_gradient_is_wrong_far_above_rounding_or_if_not_finite():
+    figures = {"math": (0.01, 0.02), "near": (0.015, 0.03), "far": (0.03, 0.02), "most": (0.01, 0.5)}
+    figures["nan"] = (math.nan, 0.02)
+    errors = {name: {"relative_error": whole, "median_tensor_error": each} for name, (whole, each) in figures.items()}
+    assert gradients.list_wrong_variants(errors) == ["far", "most", "nan"]
+
+
+@needs_gpu
 @pytest.mark.parametrize(
-    ("verdicts", "learns"),
-    [(["healthy", "healthy"], True), (["healthy", "unimproved"], False), (["healthy"], None), (["broken"], False)],
+    ("preset", "family"),
+    [
+        pytest.param("sdxl-taste", "sdxl", marks=pytest.mark.slow),
+        ("sd3-pickscore", "sd3"),
+        pytest.param("flux-pickscore", "flux", marks=pytest.mark.slow),
+    ],
 )
-def test_gpu_learns_only_if_every_case_is_healthy(verdicts, learns):
-    summaries = {case: {"verdict": verdict} for case, verdict in zip("ab", verdicts, strict=False)}
-    assert gpu_check.judge_learning(["a", "b"], summaries) is learns
+def test_gradients_in_16_bits_match_fp32(tmp_path, preset, family):
+    config = make_part(tmp_path, f"gradients:{preset}").load_config(gradients.DEFAULTS)
+    config = override_config(config, model={"height": 16, "width": 16})
+
+    def make_pipeline(dtype):
+        return FAMILIES[family]().to("cuda", torch.bfloat16).to("cuda", dtype)
+
+    errors = dict(gradients.compare_gradients(config, make_pipeline, ["math", "sdpa", "xformers"]))
+
+    assert 0 < errors["math"]["relative_error"] < 0.05
+    assert gradients.list_wrong_variants(errors) == []
 
 
-def test_experiment_varies_only_step_size_and_selection(tmp_path):
-    default_drift = resolve(load_preset("sd15-aesthetic")).training.target_drift
-    runs = {method: resolve(config) for method, config in gpu_learning.configure_experiment(tmp_path).runs()}
-    assert [config.training.target_drift / default_drift for config in runs.values()] == pytest.approx([1, 0.25, 4, 1])
-    options = runs["default-steps"].algorithm.options
-    assert runs["random-selection"].algorithm.options == options | {"selection": "random"}
+# -- the toy models and the language model -----------------------------------------------------------------------------
 
 
+@needs_gpu
 @pytest.mark.slow
-def test_experiment_takes_about_an_hour_of_rtx_4090(tmp_path):
-    runs = gpu_learning.configure_experiment(tmp_path).runs()
-    plan = raftdiff.plan_run(runs[0][1], gpu="RTX 4090")
-    assert 45 < len(runs) * plan.total_seconds / 60 < 70
+@pytest.mark.verifies
+def test_toy_that_does_not_learn_fails_with_its_measurements(tmp_path, monkeypatch):
+    monkeypatch.setattr(learning, "COMMON_SETTINGS", gpu_experiment.COMMON_SETTINGS | gpu_experiment.TINY_SETTINGS)
+    part = make_part(tmp_path, "learning:unet")
+
+    with pytest.raises(TrainingError, match="unet"):  # two prompts prove nothing
+        learning.measure(part)
+
+    run = part.read()["run"]
+    assert run["dtype"] in ("bf16", "fp16")
+    assert {check["outcome"] for check in run["checks"]} == {"passed"}
 
 
+@needs_gpu
 @pytest.mark.slow
-def test_experiment_resumes_and_keeps_results_beside_failure(tmp_path, monkeypatch):
-    config = gpu_learning.configure_experiment(tmp_path, tiny=True)
-    archive = tmp_path / "experiment.zip"
-    trained = []
-    rename = os.replace
+def test_language_model_is_measured_beside_plain_code(tmp_path):
+    part = make_part(tmp_path, "text:llama8b")
+    text.measure(part, TINY_TEXT)
+    stages = part.read()["stages"]
+    assert {stage: list(codes) for stage, codes in stages.items()} == {
+        "sampling": ["ours", "plain"],
+        "training": ["ours", "plain"],
+    }
+    assert stages["training"]["plain"]["peak_gb"] > 0
 
-    def run(failures):
-        def rename_or_fail(source, target):
-            if Path(target).parent.name == "selections":  # the last file before a round trains
-                name = Path(target).parents[1].name
-                if error := failures.get(name):
-                    raise error
-                trained.append(name)
-            rename(source, target)
 
-        monkeypatch.setattr(os, "replace", rename_or_fail)
-        gpu_learning.run_experiment(config, {}, archive)
+def test_llama_has_its_published_size():
+    with torch.device("meta"):
+        made = LlamaForCausalLM(LlamaConfig(**text.LLAMA_8B.shape))
+    assert sum(p.numel() for p in made.parameters()) == 8_030_261_248
 
-    with pytest.raises(Interrupted):
-        run({"half-steps-0": TrainingError(f"in {tmp_path}"), "random-selection-0": Interrupted(signal.SIGTERM)})
-    summary = read_summary(archive)
-    assert not summary["finished"]
-    assert summary["failures"] == {"half-steps": "TrainingError"}
-    assert list(summary["runs"]) == ["default-steps", "double-steps"]
 
-    run({})
-    summary = read_summary(archive)
-    assert trained == ["default-steps-0", "double-steps-0", "half-steps-0", "random-selection-0"]
-    assert summary["finished"]
-    assert summary["runs"]["half-steps"]["last_reward_over_control"]["mean"] is not None
-    with ZipFile(archive) as files:
-        assert files.namelist() == ["summary.json", "compare.html", "results.json"]
+def test_baseline_text_loss_and_gradient_match_policy():
+    load = TINY_TEXT
+    policy = text.make_policy(load, "fp32")
+    samples = text.make_completions(policy, text.make_prompts(load, 3), load.written)
+    inputs = text.make_model_inputs(policy, samples)
+    assert inputs["attention_mask"].sum(1).tolist() == [1 + 4 + 5, 1 + 6 + 5, 1 + 8 + 5]  # begin, prompt, completion
+    losses = text.loss(policy, samples), text.plain_loss(policy, inputs)
+    assert_same(*losses)
+    ours, plain = (torch.autograd.grad(loss, policy.parameters(), allow_unused=True) for loss in losses)
+    assert_all_same(ours, plain)
+    assert [len(s.completion.tokens_T) for s in policy.sample([s.prompt for s in samples], [0, 1, 2])] == [5, 5, 5]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -125,29 +125,24 @@ PIPELINES = {
 }
 
 
-def write_hub(hub: Path) -> None:
-    """Write the repositories that are missing in the cache folder `hub`."""
-    writers: dict[str, Callable[[str, Path], None]] = {
-        **dict.fromkeys(PIPELINES, _write_pipeline),
-        "yuvalkirstain/PickScore_v1": _write_pickscore,
-        "laion/CLIP-ViT-H-14-laion2B-s32B-b79K": _write_pickscore_processor,
-        "timm/vit_large_patch14_clip_224.openai": _write_openai_clip,
-        "facebook/dinov2-small": _write_dinov2,
-        "google/siglip-base-patch16-224": _write_siglip,
-        "xswu/HPSv2": _write_hps,
-        "trl-lib/ddpo-aesthetic-predictor": _write_aesthetic_head,
-    }
-    for repo_id, write in writers.items():
-        root = hub / f"models--{repo_id.replace('/', '--')}"
-        main_ref = root / "refs" / "main"
+def write_hub(hub: Path, repo_ids: Sequence[str] = ()) -> None:
+    """Write those of these repositories, or of all, that are missing in the cache folder `hub`."""
+    writers = dict.fromkeys(PIPELINES, _write_pipeline) | REWARD_WRITERS
+    for repo_id in repo_ids or writers:
+        snapshot = get_snapshot(hub, repo_id)
+        main_ref = snapshot.parents[1] / "refs" / "main"
         if main_ref.exists():
             continue
-        snapshot = root / "snapshots" / COMMIT
         snapshot.mkdir(parents=True, exist_ok=True)
         with torch.device("meta"):
-            write(repo_id, snapshot)
+            writers[repo_id](repo_id, snapshot)
         main_ref.parent.mkdir(exist_ok=True)
         main_ref.write_text(COMMIT)
+
+
+def get_snapshot(hub: Path, repo_id: str) -> Path:
+    """Return the folder in which `write_hub` puts the files of a repository."""
+    return hub / f"models--{repo_id.replace('/', '--')}" / "snapshots" / COMMIT
 
 
 def _write_pipeline(repo_id: str, folder: Path) -> None:
@@ -277,6 +272,17 @@ def _write_aesthetic_head(repo_id: str, folder: Path) -> None:
         weights[f"layers.{layer}.weight"] = torch.randn(rows, columns, device="cpu") / math.sqrt(columns)
         weights[f"layers.{layer}.bias"] = torch.zeros(rows, device="cpu")
     torch.save(weights, folder / "aesthetic-model.pth")
+
+
+REWARD_WRITERS: dict[str, Callable[[str, Path], None]] = {
+    "yuvalkirstain/PickScore_v1": _write_pickscore,
+    "laion/CLIP-ViT-H-14-laion2B-s32B-b79K": _write_pickscore_processor,
+    "timm/vit_large_patch14_clip_224.openai": _write_openai_clip,
+    "facebook/dinov2-small": _write_dinov2,
+    "google/siglip-base-patch16-224": _write_siglip,
+    "xswu/HPSv2": _write_hps,
+    "trl-lib/ddpo-aesthetic-predictor": _write_aesthetic_head,
+}
 
 
 def _write_model(

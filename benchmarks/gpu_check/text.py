@@ -1,4 +1,4 @@
-"""The work that `benchmarks.gpu_check` times on a language model: raftdiff's, and the same with transformers and peft.
+"""Time generation and training of a language model: raftdiff's, and the same with transformers and peft.
 
 Weights are random, and the tokenizer, which ends no text, is the toy model's. Both sides have one model with one
 LoRA and the same texts; plain code is `generate` on the whole batch, and the model's own loss on rows that were encoded
@@ -7,7 +7,7 @@ once.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any
@@ -17,6 +17,8 @@ import torch
 from torch.nn.utils.rnn import pad_sequence
 from transformers import AutoTokenizer, GenerationConfig, LlamaConfig, LlamaForCausalLM
 
+from benchmarks.common import console
+from benchmarks.measure import time_calls
 from raftdiff.assembly.build import build_policy
 from raftdiff.assembly.devices import get_default_device
 from raftdiff.config.loading import parse_config
@@ -24,14 +26,12 @@ from raftdiff.config.schema import Dtype
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.pipelines.language.model import LanguageModel
 from raftdiff.pipelines.language.policy import LanguagePolicy
-from raftdiff.runtime.devices.precision import DTYPES
+from raftdiff.runtime.devices.precision import DTYPES, resolve_dtype
 from raftdiff.shapes import WEIGHTS_DIR
 from raftdiff.shapes.captions import COLORS
 
 from .architectures import init_on_device
-from .measure import (
-    make_optimizer_step,
-)
+from .part import Part
 
 IGNORED = -100  # the label of what the loss leaves out
 
@@ -68,6 +68,24 @@ LLAMA_8B = Workload(
     written=64,
     training_rows=8,
 )
+
+
+def measure(part: Part, load: Workload = LLAMA_8B) -> None:
+    policy = make_policy(load, resolve_dtype("auto", "cuda"))
+    stages: dict[str, dict[str, dict[str, float]]] = {}
+
+    def time_stage(stage: str, functions: dict[str, Callable[[], Any]]) -> None:
+        for code, function in functions.items():
+            torch.cuda.reset_peak_memory_stats()
+            seconds = time_calls(function)
+            peak_gb = torch.cuda.max_memory_allocated() / 1e9
+            console.print(f"{stage}, {code}: {seconds:.2f} s, {peak_gb:.1f} GB")
+            stages.setdefault(stage, {})[code] = {"seconds": seconds, "peak_gb": peak_gb}
+            part.save(stages=stages)
+
+    with policy.adapter.cast_for_sampling(policy.denoiser.dtype):  # also for plain code
+        time_stage("sampling", make_samplers(policy, load))
+    time_stage("training", make_training_steps(policy, load))
 
 
 def make_policy(load: Workload, dtype: Dtype) -> LanguagePolicy:
@@ -132,6 +150,18 @@ def make_training_steps(policy: LanguagePolicy, load: Workload) -> dict[str, Cal
         step(plain_loss(policy, inputs))
 
     return {"ours": ours, "plain": plain}
+
+
+def make_optimizer_step(parameters: Sequence[torch.nn.Parameter]) -> Callable[[torch.Tensor], None]:
+    """Return a function that updates the parameters by the gradient of a loss."""
+    optimizer = torch.optim.AdamW(parameters, lr=1e-5)
+
+    def step(loss: torch.Tensor) -> None:
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad(set_to_none=True)
+
+    return step
 
 
 def make_completions(policy: LanguagePolicy, asked: list[Prompt], length: int) -> list[Sample]:

@@ -1,18 +1,21 @@
-"""Does raftdiff learn on this GPU? These are the short cases and the experiment of `benchmarks.gpu_check`.
+"""Does the default step size suit a real model, and does the gain come from the reward?
 
-Their runs have `strict_checks: false`, so that a check that fails on this GPU is reported with its figure, together
-with what the run learned all the same.
+    make gpu-check EXPERIMENT=1
+
+This downloads the models of the preset sd15-aesthetic. It trains at three step sizes and with random selection, in
+about an hour of an RTX 4090, and writes gpu-experiment.zip. The same command resumes it. A check that fails on this GPU
+is reported with its figure, together with what the run learned all the same.
 """
 
 from __future__ import annotations
 
+import argparse
 import json
 import math
-import time
-from collections.abc import Iterator, Mapping
+import sys
+from collections.abc import Mapping
 from dataclasses import asdict
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 from zipfile import ZIP_DEFLATED, ZipFile
 
@@ -28,9 +31,10 @@ from raftdiff.core.types import Interval
 from raftdiff.reporting.comparison import RESULTS_FILE, build_comparison_table
 from raftdiff.reporting.outcomes import Comparison
 from raftdiff.reporting.result import Result
+from raftdiff.runtime.processes.programs import configure_logging, run_program
 
-from .common import compute_gain, console
-from .recipe import configure_short_case
+from .common import HelpFormatter, compute_gain, console
+from .measure import describe_machine
 
 COMMON_SETTINGS = {"strict_checks": False, "tracker": "none"}
 TINY_SETTINGS = {  # for `--tiny`, which tests the code and learns nothing
@@ -49,6 +53,17 @@ NUM_TINY_IMAGES = 4
 DRIFT_FACTORS = {"default-steps": 1.0, "half-steps": 0.25, "double-steps": 4.0}
 CONTROL = "random-selection"
 SUMMARY_FILE = "summary.json"
+ARCHIVE = Path("gpu-experiment.zip")
+
+
+def main() -> None:
+    configure_logging()
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=HelpFormatter)
+    parser.add_argument("--output", type=Path, default=Path("runs"), help="where the runs are kept")
+    parser.add_argument("--tiny", action="store_true", help="try the code on the toy model")
+    args = parser.parse_args()
+    machine = describe_machine()
+    run_experiment(configure_experiment(args.output, tiny=args.tiny), machine, ARCHIVE)
 
 
 def summarize_result(result: Result) -> dict[str, Any]:
@@ -71,26 +86,6 @@ def _dump_interval(interval: Interval) -> dict[str, float | None]:
 def _replace_non_finite(values: Mapping[str, float]) -> dict[str, float | None]:
     """Replace NaN and infinity, which JSON does not have."""
     return {name: value if math.isfinite(value) else None for name, value in values.items()}
-
-
-# -- the short cases --------------------------------------------------------------------------------------------------
-
-
-def train_short_case(model: str, dtype: str, tiny: bool) -> Iterator[dict[str, Any]]:
-    """Train a toy model with weights and computation in `dtype`, and yield the summary of the run."""
-    with TemporaryDirectory() as output:
-        settings = merge_settings(
-            configure_short_case(model, Path(output)).model_dump(mode="json"),
-            COMMON_SETTINGS,
-            TINY_SETTINGS if tiny else {},
-            {"model": {"dtype": dtype}, "training": {"precision": dtype}},
-        )
-        start = time.monotonic()
-        result = raftdiff.run_rounds(raftdiff.build(parse_config(settings, where=model)))
-        yield {"seconds": round(time.monotonic() - start, 1), **summarize_result(result)}
-
-
-# -- the experiment ---------------------------------------------------------------------------------------------------
 
 
 def configure_experiment(output: Path, *, tiny: bool = False) -> CompareConfig:
@@ -170,3 +165,7 @@ def _summarize_runs(comparison: Comparison) -> dict[str, dict[str, Any]]:
             summary["last_reward_over_control"] = _dump_interval(compute_gain([outcome], "reward", over=control))
         runs[outcome.method] = summary
     return runs
+
+
+if __name__ == "__main__":
+    sys.exit(run_program(main))

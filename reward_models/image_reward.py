@@ -219,7 +219,7 @@ class ImageReward(DifferentiableReward):
         return torch.cat([self._score_batch(batch) for batch in batches])
 
     def _score_batch(self, samples: Sequence[Sample]) -> torch.Tensor:
-        pixels = torch.stack([self.preprocess(outputs.get_pixels(sample)) for sample in samples])
+        pixels = self.preprocess.stack(map(outputs.get_pixels, samples), self._device)
         return self._score_pixels(pixels, [sample.prompt.text for sample in samples]).cpu()
 
     def score_with_gradients(self, images: torch.Tensor, prompts: Sequence[str]) -> torch.Tensor:

@@ -289,7 +289,7 @@ def _score_isolating_failures(
 
 def _score_batch(samples: Sequence[Sample], reward: Reward) -> Scores:
     """Call the reward once."""
-    copies = [_copy_image(sample) for sample in samples]
+    copies = [_copy_tensors(sample) for sample in samples]
     if isinstance(reward, ClassReward):
         scores = Scores(*reward.score_and_assign(copies))
     else:
@@ -299,9 +299,10 @@ def _score_batch(samples: Sequence[Sample], reward: Reward) -> Scores:
     return scores
 
 
-def _copy_image(sample: Sample) -> Sample:
-    """Rewards share the decoded images, so one that draws on an image must get its own."""
-    return sample if sample.image is None else replace(sample, image=sample.image.clone())
+def _copy_tensors(sample: Sample) -> Sample:
+    """Rewards share the tensors with each other, the store and the learner, so one that draws on them needs its own."""
+    image, latents = (None if tensor is None else tensor.clone() for tensor in (sample.image, sample.latents))
+    return replace(sample, image=image, latents=latents)
 
 
 def check_failures(

@@ -376,11 +376,12 @@ class PipelineRunner:
     ) -> list[Sample]:
         """Split a pipeline's output, its final latents and its prediction norms into samples on the CPU."""
         pixels = self.normalize_images(output).float()
-        finite_B = pixels.isfinite().flatten(1).all(1).cpu()
-        images = (pixels * 255).round().clamp(0, 255).to(torch.uint8).cpu()
+        finite_B = pixels.isfinite().flatten(1).all(1).tolist()
+        # The device transposes a channels-last decoder's images far faster than the host would.
+        images = (pixels * 255).round().clamp(0, 255).to(torch.uint8).contiguous().cpu()
         # Only pipelines with a safety checker (SD 1, LCM, HunyuanDiT) report this.
         unsafe_B = getattr(output, "nsfw_content_detected", None) or [False] * len(prompts)
-        rows = zip(prompts, seeds, images, x0.float().cpu(), norms, unsafe_B, finite_B, strict=True)
+        rows = zip(prompts, seeds, images, x0.float().contiguous().cpu(), norms, unsafe_B, finite_B, strict=True)
         return [
             Sample(
                 id=f"{prompt.id}-{seed:016x}",
@@ -389,7 +390,7 @@ class PipelineRunner:
                 image=image,
                 latents=latents,
                 prediction_norm=norm,
-                invalid_reason=find_invalid_reason(image, latents, unsafe=bool(unsafe), finite_pixels=bool(finite)),
+                invalid_reason=find_invalid_reason(image, latents, unsafe=bool(unsafe), finite_pixels=finite),
             )
             for prompt, seed, image, latents, norm, unsafe, finite in rows
         ]

@@ -231,7 +231,8 @@ def back_up_run(run: Run, context: Context) -> Iterator[None]:
     """
     run.remote_copy.update()
     try:
-        yield
+        with context.writer:
+            yield
     except BaseException:
         with context.stop.deferred():
             run.remote_copy.update()  # an interrupted run has no time for retries

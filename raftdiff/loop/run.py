@@ -217,7 +217,9 @@ def open_run(run: Run) -> Iterator[Context]:
     lock = RunLock(run.config.folder) if run.accelerator.is_main_process else None
     log_checks = run.checks.activate(strict=run.config.strict_checks)
     with lock or nullcontext(), handle_stop_signals() as stop, detect_lost_peers(), run.offloading, log_checks:
+        context = run.create_context(stop, lock)
         try:
-            yield run.create_context(stop, lock)
+            with context.writer:
+                yield context
         finally:
             run.release_learner()  # the offloaded models return to the GPU next

@@ -19,6 +19,7 @@ from raftdiff.runtime.cost_tracker import CostTracker, TimeBudget
 from raftdiff.runtime.devices.batches import AdaptiveBatcher
 from raftdiff.runtime.processes.distributed import all_reduce_sum
 from raftdiff.runtime.processes.interrupts import StopRequest
+from raftdiff.storage.background import BackgroundWriter
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
 from raftdiff.verdict.diversity import Signature
 
@@ -84,7 +85,7 @@ BaseImageCache = Callable[["Context", Sequence[Sample], SampleStore, float], Abs
 class Context:
     """Where the stages run: their settings, processes, run folder, progress display and stop request.
 
-    Creating one does not touch the run folder. Copies, such as `quiet`, share the lock and the report budget.
+    Creating one does not touch the run folder. Copies, such as `quiet`, share its lock, writer and report budget.
     """
 
     config: RunConfig
@@ -95,6 +96,8 @@ class Context:
     stop: StopRequest = field(default_factory=StopRequest)
     """The stop request, which stages check at their safe points."""
     cost_tracker: CostTracker = field(default_factory=lambda: CostTracker(dict))
+    writer: BackgroundWriter = field(default_factory=BackgroundWriter)
+    """Writes samples and checkpoints. Wait for it before reading them, or writing what depends on them."""
     cache_base_images: BaseImageCache | None = None
     on_read_held_out: Callable[[Sequence[Sample]], None] | None = None
     """Gets the batches that an evaluation decodes at its first guidance scale. Each sample is in one process."""

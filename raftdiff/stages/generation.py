@@ -3,6 +3,8 @@
 The batches are split across processes, and each is written to the store as one shard. Processes exchange only lists of
 samples, not their images. Batches that an interrupted run has written are not generated again. The content of a batch
 does not depend on the number of processes, so neither do the samples.
+
+A single process also keeps the images and latents of a small round in memory, and goes on while they are written.
 """
 
 from __future__ import annotations
@@ -10,7 +12,6 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
@@ -30,6 +31,7 @@ from raftdiff.runtime.devices.memory import release_memory
 from raftdiff.runtime.processes.distributed import all_gather, parallel_map, rank_slice
 from raftdiff.runtime.processes.interrupts import StopRequest
 from raftdiff.runtime.processes.sharding import count_padding_passes
+from raftdiff.storage.sample_shards import count_bytes
 from raftdiff.storage.samples import SampleStore
 
 from .context import Context
@@ -37,6 +39,7 @@ from .remote_scoring import score_in_background
 
 HELD_OUT_ROUND = 2**30  # the round number in the seeds of evaluations; no run reaches it
 BASELINE_SEED_OFFSET = 2**32
+MAX_BYTES_IN_MEMORY = 512 * 2**20  # about 150 images of 1024x1024 pixels, with their latents
 
 GenerateFn = Callable[[Sequence[Prompt], Sequence[int]], list[Sample]]
 
@@ -159,9 +162,12 @@ def run_jobs(
     guidance_scale: float | None = None,
     rewards: Sequence[WeightedReward] = (),
 ) -> list[Sample]:
-    """Call `generate_missing` with the policy's ordinary sampling, as evaluations do."""
+    """Call `generate_missing` with the policy's ordinary sampling, as evaluations do, and wait for its files."""
     generate = partial(policy.sample, guidance_scale=guidance_scale)
-    return generate_missing(context, policy, generate, jobs, store, round, rewards=rewards, keeps_other_samples=True)
+    with context.writer:
+        return generate_missing(
+            context, policy, generate, jobs, store, round, rewards=rewards, keeps_other_samples=True
+        )
 
 
 def generate_missing(
@@ -191,55 +197,77 @@ def generate_missing(
             seeds. Otherwise they count as missing, and may be replaced.
 
     Returns:
-        The stored sample of each job, in the order of `jobs`.
+        The sample of each job, in the order of `jobs`. If `context.writer` is still writing some, these have their
+        tensors in memory.
 
     Raises:
         Interrupted: the process was asked to stop. Finished batches stay in the store.
+        StorageError: an earlier write has failed.
     """
     batch_size = context.config.sampling.batch_size
     accelerator = context.accelerator
     stop = context.stop
+    writer = context.writer
     stored_shards = _find_stored_shards(None if keeps_other_samples else jobs, store, round, accelerator)
     samples_by_id = _index_by_id(stored_shards)
     missing = [job for job in jobs if job.id not in samples_by_id]
     context.display.advance(len(jobs) - len(missing))
+    if missing and not keeps_other_samples:  # a run may have been killed after it scored a batch, before it stored it
+        if context.is_main:
+            store.discard_scores(round, {job.id for job in missing})
+        context.wait_for_everyone()
 
     free_shards = (shard for shard in itertools.count() if shard not in stored_shards)
     batches = dict(zip(free_shards, split_jobs(sampler, missing, batch_size), strict=False))
     local_shards = rank_slice(accelerator, list(batches))
     _encode_prompts(sampler, [batches[shard] for shard in local_shards], batch_size, stop)
 
-    written_shards: dict[int, list[Sample]] = {}
-
-    def finish_write(shard: int, generated: Sequence[Sample], future: Future[list[Sample]]) -> None:
-        written_shards[shard] = future.result()
-        pairs = zip(written_shards[shard], generated, strict=True)
-        score_remotely([replace(stored, image=sample.image) for stored, sample in pairs])  # which saves decoding them
-
-    # A batch is written while the next one is generated.
+    new_shards: dict[int, list[Sample]] = {}
+    is_in_memory = True
     with (
         sampler.prepare_sampling(noise_level) if batches else nullcontext(),
         score_in_background(rewards, store, round, batch_size, stop) as score_remotely,
-        ThreadPoolExecutor(1) as executor,
     ):
-        pending_write: tuple[int, list[Sample], Future[list[Sample]]] | None = None
         for shard in local_shards:
             stop.check()
             samples = generate_batch(sampler, generate, batches[shard])
             context.advance(len(samples))
-            if pending_write is not None:
-                finish_write(*pending_write)
-                pending_write = None
-                release_memory()  # only between batches: training reuses what the last one frees
-            pending_write = (shard, samples, executor.submit(store.write_samples, round, shard, samples))
-            del samples
-        if pending_write is not None:
-            finish_write(*pending_write)
+            is_in_memory = is_in_memory and _stays_in_memory(samples[0], len(missing), accelerator)
+            located = store.locate_samples(round, shard, samples)
+            loaded = list(map(_add_tensors, located, samples))
+            new_shards[shard] = loaded if is_in_memory else located
+            writer.submit(partial(_write_shard, store, round, shard, samples, releases_memory=not is_in_memory))
+            score_remotely(loaded)
+            del samples, loaded
         for _ in range(count_padding_passes(len(batches), accelerator)):  # sharded weights need all in every pass
             generate_batch(sampler, generate, next(iter(batches.values())))
+    if not is_in_memory:
+        writer.wait()
 
-    samples_by_id.update(_index_by_id(all_gather(written_shards)))
+    samples_by_id.update(_index_by_id(all_gather(new_shards)))
     return [samples_by_id[job.id] for job in jobs]
+
+
+def _stays_in_memory(sample: Sample, num_samples: int, accelerator: Accelerator) -> bool:
+    """Return whether so many samples like this one are passed on with their tensors, instead of through the store."""
+    is_small = num_samples * count_bytes(sample) <= MAX_BYTES_IN_MEMORY
+    return is_small and sample.trajectory is None and accelerator.num_processes == 1
+
+
+def _add_tensors(located: Sample, generated: Sample) -> Sample:
+    """Return a sample as it would be read from the store, so that a resumed run computes the same."""
+    image, latents = (
+        None if tensor is None else tensor.contiguous() for tensor in (generated.image, generated.latents)
+    )
+    return replace(located, image=image, latents=latents, trajectory=generated.trajectory)
+
+
+def _write_shard(
+    store: SampleStore, round: int, shard: int, samples: Sequence[Sample], *, releases_memory: bool
+) -> None:
+    store.write_samples(round, shard, samples)
+    if releases_memory:
+        release_memory()
 
 
 def generate_in_memory(sampler: Sampler, generate: GenerateFn, jobs: Sequence[Sample], batch_size: int) -> list[Sample]:

@@ -50,7 +50,7 @@ def sample_candidates(
         rewards: in a run, its rewards. Those on other machines or devices score while the next batch is generated.
 
     Returns:
-        The samples, ordered by prompt. Their tensors are on the CPU, or with a `context` in its store.
+        The samples, ordered by prompt. Their tensors are on the CPU, or with a `context` possibly in its store.
 
     Raises:
         ConfigError: `round` is below 1, `prompts` is no list, or a prompt is repeated.

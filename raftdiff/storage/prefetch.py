@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 from raftdiff.core.types import Sample
 
-from .sample_shards import read_tensors
+from .sample_shards import count_bytes, list_tensors, read_tensors
 
 # About 80 images of 1024x1024 pixels. Offloaded models take turns on the GPU for each chunk, so it must not be small.
 MAX_CHUNK_BYTES = 256 * 2**20
@@ -20,7 +20,7 @@ ReadFn = Callable[[Sequence[Sample]], list[Sample]]
 
 def split_into_chunks(samples: Sequence[Sample], batch_size: int) -> list[Sequence[Sample]]:
     """Split samples into chunks of one or more whole batches, whose tensors take at most `MAX_CHUNK_BYTES`."""
-    sample_bytes = max(map(_count_unread_bytes, samples), default=0)
+    sample_bytes = max(map(count_bytes, samples), default=0)
     num_batches = MAX_CHUNK_BYTES // max(1, sample_bytes * batch_size)
     chunk_size = max(1, num_batches) * batch_size
     return [samples[start : start + chunk_size] for start in range(0, len(samples), chunk_size)]
@@ -43,7 +43,7 @@ def prefetch(samples: Sequence[Sample]) -> Iterator[ReadFn]:
         return futures[sample.id].result()[0] if sample.id in futures else sample
 
     try:
-        for sample in filter(_count_unread_bytes, samples):
+        for sample in filter(_is_on_disk, samples):
             futures[sample.id] = executor.submit(read_tensors, [sample])
         yield lambda batch: [get_loaded(sample) for sample in batch]
     finally:
@@ -51,7 +51,5 @@ def prefetch(samples: Sequence[Sample]) -> Iterator[ReadFn]:
         futures.clear()
 
 
-def _count_unread_bytes(sample: Sample) -> int:
-    states = sample.trajectory.states if sample.trajectory else None
-    tensors = (sample.image, sample.latents, states)
-    return sum(tensor.nbytes for tensor in tensors if tensor is not None and tensor.is_meta)
+def _is_on_disk(sample: Sample) -> bool:
+    return any(tensor.is_meta for tensor in list_tensors(sample))

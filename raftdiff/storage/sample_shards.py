@@ -9,6 +9,7 @@ from __future__ import annotations
 import io
 import json
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import fields, replace
 from functools import lru_cache
 from pathlib import Path
@@ -33,6 +34,8 @@ from raftdiff.core.types import (
 from .checksums import CHECKSUM_PLACEHOLDER
 from .file_errors import RESTORE_HINT
 from .images import from_png, to_png
+
+MAX_ENCODING_THREADS = 8  # a large GPU generates images about as fast as one core compresses them
 
 INDEX_SCHEMA = pa.schema(
     {
@@ -97,7 +100,10 @@ def to_arrow(round: int, samples: Sequence[Sample]) -> bytes:
     Returns:
         The content of an Arrow file, with a placeholder for `add_checksum`.
     """
-    return _serialize(pa.RecordBatch.from_pylist([_to_row(round, sample) for sample in samples], schema=SHARD_SCHEMA))
+    with ThreadPoolExecutor(MAX_ENCODING_THREADS, thread_name_prefix="encode") as executor:
+        encoded = executor.map(_encode_tensors, samples)
+        rows = [_to_index_row(round, sample) | tensors for sample, tensors in zip(samples, encoded, strict=True)]
+    return _serialize(pa.RecordBatch.from_pylist(rows, schema=SHARD_SCHEMA))
 
 
 def extract_rows(file: Path, rows: Sequence[int]) -> bytes:
@@ -118,16 +124,36 @@ def list_shard(file: Path, shard: int) -> list[Sample]:
     Returns:
         The samples. Their images, latents and trajectory states are on the meta device; see `read_tensors`.
     """
-    rows = _map_shard(file).drop_columns(TENSOR_SCHEMA.names).to_pylist()
+    return _list_index(_map_shard(file).drop_columns(TENSOR_SCHEMA.names), file, shard)
+
+
+def list_unwritten_shard(file: Path, shard: int, round: int, samples: Sequence[Sample]) -> list[Sample]:
+    """Return what `list_shard` will, once the file holds these samples."""
+    rows = [_to_index_row(round, sample) for sample in samples]
+    return _list_index(pa.RecordBatch.from_pylist(rows, schema=INDEX_SCHEMA), file, shard)
+
+
+def _list_index(index: pa.RecordBatch, file: Path, shard: int) -> list[Sample]:
     prompts: dict[tuple[str, ...], Prompt] = {}  # samples of one prompt share the object, to save memory
     samples = []
-    for index, row in enumerate(rows):
-        location = SampleLocation(file, shard, index)
+    for row_number, row in enumerate(index.to_pylist()):
+        location = SampleLocation(file, shard, row_number)
         key = (row["prompt"], row["prompt_messages"], row["prompt_metadata"], row["input_images"])
         if key not in prompts:
             prompts[key] = _to_prompt(row, location)
         samples.append(_to_sample(row, prompts[key], location))
     return samples
+
+
+def list_tensors(sample: Sample) -> list[torch.Tensor]:
+    """Return the image, the latents and the trajectory states that a sample has, whether they are loaded or not."""
+    states = sample.trajectory.states if sample.trajectory else None
+    return [tensor for tensor in (sample.image, sample.latents, states) if tensor is not None]
+
+
+def count_bytes(sample: Sample) -> int:
+    """Return the memory that the tensors of a sample take when they are loaded."""
+    return sum(tensor.nbytes for tensor in list_tensors(sample))
 
 
 def read_tensors(samples: Sequence[Sample], *, images: bool = True) -> list[Sample]:
@@ -224,7 +250,7 @@ def _get_timesteps(times: tuple[float, ...]) -> torch.Tensor:
     return torch.tensor(times)
 
 
-def _to_row(round: int, sample: Sample) -> JsonObject:
+def _to_index_row(round: int, sample: Sample) -> JsonObject:
     image = sample.image
     latents = sample.latents
     trajectory = sample.trajectory
@@ -251,9 +277,15 @@ def _to_row(round: int, sample: Sample) -> JsonObject:
         "trajectory": _to_struct(trajectory),
         "completion": _to_struct(sample.completion),
         "invalid_reason": sample.invalid_reason,
+    }
+
+
+def _encode_tensors(sample: Sample) -> JsonObject:
+    image = sample.image
+    return {
         "image": None if image is None or image.is_meta else {"bytes": to_png(image), "path": f"{sample.id}.png"},
-        "latents": None if latents is None else _to_bytes(latents),
-        "states": None if trajectory is None else _to_bytes(trajectory.states),
+        "latents": None if sample.latents is None else _to_bytes(sample.latents),
+        "states": None if sample.trajectory is None else _to_bytes(sample.trajectory.states),
     }
 
 

@@ -28,7 +28,7 @@ from .checksums import CHECKSUM_PLACEHOLDER, add_checksum, read_verified
 from .file_errors import RESTORE_HINT, wrap_read_errors
 from .files import read_file, remove, write_file
 from .images import read_image_bytes
-from .sample_shards import extract_rows, list_shard, read_tensors, to_arrow
+from .sample_shards import extract_rows, list_shard, list_unwritten_shard, read_tensors, to_arrow
 
 logger = logging.getLogger(__name__)
 
@@ -83,6 +83,17 @@ class SampleStore:
         """
         self._store_input_images(samples)
         return list_shard(self._write_shard(round, shard, to_arrow(round, samples)), shard)
+
+    def locate_samples(self, round: int, shard: int, samples: Sequence[Sample]) -> list[Sample]:
+        """Return what `write_samples` will for the same arguments, but store only the input images of the prompts.
+
+        Args:
+            round: the number of the round.
+            shard: the index of the shard.
+            samples: samples on the CPU.
+        """
+        self._store_input_images(samples)
+        return list_unwritten_shard(self._shard_path(round, shard), shard, round, samples)
 
     def copy_samples(self, round: int, shard: int, samples: Sequence[Sample]) -> None:
         """Write one shard from samples that are stored already, without decoding their images.
@@ -267,6 +278,18 @@ class SampleStore:
         files = _list_shard_files(folder, "*.parquet")
         shards = [shard for name, shard, _ in files if unquote(name) == reward_name]
         return max(shards, default=-1) + 1
+
+    def discard_scores(self, round: int, sample_ids: Collection[str]) -> None:
+        """Delete the shards of scores that have any of these samples.
+
+        Args:
+            round: the round of the samples.
+            sample_ids: the ids of samples that are generated again.
+        """
+        for _, _, path in _list_shard_files(_get_round_path(self.paths.scores, round), "*.parquet"):
+            table = _read_table(path)
+            if table is not None and any(sample_id in sample_ids for sample_id in table["sample_id"].to_pylist()):
+                remove(path)
 
     # -- selections -----------------------------------------------------------------------------------------------
 

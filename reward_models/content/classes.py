@@ -75,7 +75,7 @@ class ClassifierReward(ClassReward):
         names = [self.model.config.id2label[class_id].split(",")[0] for class_id in self._class_ids]
         self.classes = (truncate(" or ".join(names), MAX_CLASS_NAME), "any other class")
         self._top1 = top1
-        self._device = device
+        self._device = torch.device(device)
         self._batch_size = batch_size
 
     @classmethod
@@ -86,7 +86,7 @@ class ClassifierReward(ClassReward):
     @torch.no_grad()
     def predict(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Return the probability of each of the model's L classes, float32 [B, L] on the CPU."""
-        pixels = torch.stack([self._preprocess(outputs.get_pixels(sample)) for sample in samples])
+        pixels = self._preprocess.stack(map(outputs.get_pixels, samples), self._device)
         logits = []
         for batch in pixels.split(self._batch_size):
             logits.append(self.model(batch.to(self._device, self.model.dtype)).logits)

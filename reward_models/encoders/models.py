@@ -92,14 +92,14 @@ class ImageEncoder(Features):
         return torch.cat([self._embed_batch(images[start : start + batch_size]) for start in starts])
 
     def _embed_batch(self, images: Sequence[torch.Tensor] | torch.Tensor) -> torch.Tensor:
-        inputs = [self.preprocess(image) for image in images]
+        inputs = self.preprocess.stack(images, self._device)
 
         def encode(indices: Sequence[int]) -> torch.Tensor:
             pixels = torch.stack([inputs[index] for index in indices])
             return _normalize(self._encode_images(pixels.to(self._device, self._dtype)))
 
-        # Hashing a large image would take as long as resizing it.
-        keys = [hashlib.blake2b(pixels.cpu().numpy().tobytes()).digest() for pixels in inputs]
+        # Hashing a large image would take longer than resizing it.
+        keys = [hashlib.blake2b(pixels.tobytes()).digest() for pixels in inputs.cpu().numpy()]
         return _embed_with_cache(self._image_embeddings, keys, encode, len(inputs), self._image_batcher)
 
     def __call__(self, samples: Sequence[Sample], batch_size: int = 32) -> torch.Tensor:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, Literal
@@ -17,15 +17,15 @@ from raftdiff.core.errors import ConfigError
 
 Resize = Literal["shortest", "longest", "squash"]
 MIN_CONVNEXT_SQUASH_SIZE = 384
+GPU_INTERPOLATIONS = (InterpolationMode.BILINEAR, InterpolationMode.BICUBIC)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Preprocessing:
     """The transform from an image to the input of a model.
 
-    The image is resized with antialiasing, center-cropped to the model's size and normalized. Without gradients,
-    samples are resized on the CPU, so the result does not depend on the model's device. An image that already has the
-    model's size is not resized, unless `resize_to` is set.
+    The image is resized with antialiasing, center-cropped to the model's size and normalized. An image that
+    already has the model's size is not resized, unless `resize_to` is set.
 
     Attributes:
         height: height of the model's input, in pixels.
@@ -61,24 +61,38 @@ class Preprocessing:
         if self.resize_to or list(image.shape[-2:]) != size:
             if self.resize == "longest":
                 image = image.float()
-            image = transforms.resize(image, self._get_resized_size(image), self.interpolation, antialias=True)
+            height, width = self._get_resized_size(image)
+            if not image.is_floating_point():  # Pillow rounds after each axis, and a GPU would round only once
+                image = transforms.resize(image, [image.shape[-2], width], self.interpolation, antialias=True)
+            image = transforms.resize(image, [height, width], self.interpolation, antialias=True)
             image = transforms.center_crop(image, size)  # pads smaller images with black
             if image.is_floating_point() and self.resize != "longest":
                 image = image.clamp(0, 255)  # as resizing in uint8 does
-        mean = torch.tensor(self.mean, device=image.device).view(3, 1, 1)
-        std = torch.tensor(self.std, device=image.device).view(3, 1, 1)
+        mean, std = torch.tensor([self.mean, self.std]).view(2, 3, 1, 1).to(image.device, non_blocking=image.is_cuda)
         return (image.float() / 255 - mean) / std
 
-    def _get_resized_size(self, image: torch.Tensor) -> list[int]:
-        """Return the `size` argument for torchvision's `resize`."""
+    def stack(self, images: Iterable[torch.Tensor], device: torch.device) -> torch.Tensor:
+        """Preprocess uint8 images of any sizes for a model on a device. An NVIDIA GPU also resizes them.
+
+        Returns:
+            float32 [B, 3, height, width] on that GPU, or otherwise where the images are.
+        """
+        if device.type == "cuda" and self.interpolation in GPU_INTERPOLATIONS:
+            images = (image.to(device, non_blocking=True) for image in images)
+        return torch.stack([self(image) for image in images])
+
+    def _get_resized_size(self, image: torch.Tensor) -> tuple[int, int]:
+        """Return the height and width of an image before it is cropped."""
         if self.resize == "squash":
-            return [self.resize_to or self.height, self.resize_to or self.width]
-        if self.resize == "shortest" and self.height == self.width:
-            return [self.resize_to or self.height]  # torchvision interprets one number as the shortest side
+            return self.resize_to or self.height, self.resize_to or self.width
         image_height, image_width = image.shape[-2:]
+        if self.resize == "shortest" and self.height == self.width:
+            length = self.resize_to or self.height
+            shortest = min(image_height, image_width)
+            return length * image_height // shortest, length * image_width // shortest
         scales = (self.height / image_height, self.width / image_width)
         scale = min(scales) if self.resize == "longest" else max(scales)
-        return [round(image_height * scale), round(image_width * scale)]
+        return round(image_height * scale), round(image_width * scale)
 
 
 def read_processor(processor: Any, source: str) -> Preprocessing:

@@ -1,4 +1,4 @@
-"""A run decodes only the stored images that it uses, and each of them once."""
+"""A small round stays in memory. Of a large one, a run decodes only the stored images that it uses, and each once."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ import torch
 from PIL import Image
 
 from raftdiff.assembly.build import build
+from raftdiff.core.errors import StorageError
 from raftdiff.core.references import NUM_BASELINE_SAMPLES
 from raftdiff.core.reward import Features, Reward, WeightedReward
 from raftdiff.core.types import Sample
@@ -24,10 +25,12 @@ from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
 from raftdiff.reporting.images import view_sample
 from raftdiff.runtime.processes.interrupts import StopRequest
+from raftdiff.stages import generation
 from raftdiff.stages.generation import make_round_jobs, run_jobs
 from raftdiff.stages.reward_values import compute_reward_values
 from raftdiff.storage import prefetch
 from raftdiff.storage.images import from_png, to_png
+from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.reference_matches import MatchStore
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
 from raftdiff.verdict.diversity import compute_diversity, group_by_prompt
@@ -44,7 +47,7 @@ SAMPLE_BYTES = 3 * 8 * 8 + 4 * 3 * 2 * 2  # the image and the latents of `ThreeW
 
 
 class Channel(Reward):
-    """The mean of one channel. It then overwrites the image, as a careless reward may."""
+    """The mean of one channel. It then overwrites the tensors, as a careless reward may."""
 
     def __init__(self, index: int, *, is_remote: bool = False):
         self.name = f"channel-{index}"
@@ -55,6 +58,7 @@ class Channel(Reward):
         score_B = torch.stack([sample.image[self._index].float().mean() for sample in samples])
         for sample in samples:
             sample.image.zero_()
+            sample.latents.zero_()
         return score_B
 
 
@@ -92,6 +96,11 @@ def decodings(monkeypatch) -> Decodings:
     return record
 
 
+@pytest.fixture
+def large_rounds(monkeypatch) -> None:
+    monkeypatch.setattr(generation, "MAX_BYTES_IN_MEMORY", 0)
+
+
 def sample_and_score(run: Run, rewards: Sequence[Reward]) -> tuple[SampleStore, dict[str, torch.Tensor]]:
     context = run.create_context(StopRequest())
     store = context.store
@@ -103,7 +112,7 @@ def sample_and_score(run: Run, rewards: Sequence[Reward]) -> tuple[SampleStore, 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("features", [None, FirstRow()], ids=["pixels", "features"])
-def test_run_decodes_each_image_once(tmp_path, decodings, features):
+def test_run_decodes_each_image_once(tmp_path, decodings, large_rounds, features):
     counts_by_stage: Counter[tuple[int, str]] = Counter()
     stages = [(0, "build")]
 
@@ -142,7 +151,7 @@ def test_run_decodes_each_image_once(tmp_path, decodings, features):
 
 
 @pytest.mark.integration
-def test_nearest_examples_need_no_decoding(tmp_path, decodings):
+def test_nearest_examples_need_no_decoding(tmp_path, decodings, large_rounds):
     examples = write_examples(tmp_path / "images", 5, RED)
     run = make_pipeline_run(make_tiny_config(tmp_path, references=examples, **TOY_REFERENCE_REWARDS))
     run = replace(run, cache=None)
@@ -155,27 +164,92 @@ def test_nearest_examples_need_no_decoding(tmp_path, decodings):
     assert MatchStore(context.folder).read_matches(0) == {sample.id: match for sample, match in expected}
 
 
-def test_rewards_share_one_decoding_in_the_background(tmp_path, decodings):
+def test_small_round_is_scored_without_decoding(tmp_path, decodings):
+    store, values = sample_and_score(make_three_weights_run(make_tiny_config(tmp_path)), [Channel(0), Channel(1)])
+    assert len(decodings) == 0
+    stored = store.read_samples(1)
+    assert values["channel-1"].tolist() == [float(sample.image[1].float().mean()) for sample in stored]
+    assert all(sample.latents.any() for sample in stored)
+
+
+def test_round_trains_while_its_last_batch_is_written(tmp_path, monkeypatch):
+    has_started_training = threading.Event()
+    write_samples = SampleStore.write_samples
+
+    def write_late(store: SampleStore, round: int, shard: int, samples: Sequence[Sample]) -> list[Sample]:
+        if store.paths.folder == config.folder and shard == 1:
+            assert has_started_training.wait(60)
+        return write_samples(store, round, shard, samples)
+
+    monkeypatch.setattr(SampleStore, "write_samples", write_late)
+    config = make_tiny_config(tmp_path, rounds=1)
+    display = RecordingDisplay(lambda round, name: name == "train" and has_started_training.set())
+    run_rounds(replace(make_three_weights_run(config), display=display))
+    assert len(SampleStore(config.folder).read_selection(1)) == 4
+
+
+def test_failed_write_ends_the_run_before_its_round_counts(tmp_path, monkeypatch):
+    write_samples = SampleStore.write_samples
+
+    def write_or_fail(store: SampleStore, round: int, shard: int, samples: Sequence[Sample]) -> list[Sample]:
+        if store.paths.folder == config.folder and (round, shard) == (2, 1):
+            raise StorageError("the disk is full")
+        return write_samples(store, round, shard, samples)
+
+    expected = run_rounds(make_three_weights_run(make_tiny_config(tmp_path / "whole")))
+    config = make_tiny_config(tmp_path / "failing")
+    with monkeypatch.context() as patch, pytest.raises(StorageError, match="the disk is full"):
+        patch.setattr(SampleStore, "write_samples", write_or_fail)
+        run_rounds(make_three_weights_run(config))
+    assert [report.round for report in read_metrics(config.paths.metrics)] == [0, 1]
+    resumed = run_rounds(make_three_weights_run(config), resume=True)
+    assert resumed.reports[2].training == expected.reports[2].training
+
+
+def test_sample_that_was_scored_but_not_stored_is_scored_again(tmp_path):
+    run = make_three_weights_run(make_tiny_config(tmp_path))
+    context = run.create_context(StopRequest())
+    jobs = make_round_jobs(run.config, run.prompts, 1)
+    run_jobs(context, run.policy, jobs[:4], context.store, 1)
+    for shard, batch in enumerate([jobs[:4], jobs[4:]]):
+        context.store.write_scores(1, shard, "channel-0", [job.id for job in batch], [-1.0] * 4)
+    with context.writer:
+        generation.generate_missing(context, run.policy, run.policy.sample, jobs, context.store, 1)
+    assert context.store.read_scores(1) == {"channel-0": {job.id: -1.0 for job in jobs[:4]}}
+
+
+@pytest.mark.integration
+def test_round_in_memory_trains_the_weights_of_a_stored_one(tmp_path, monkeypatch):
+    def train(name: str) -> bytes:
+        result = run_rounds(make_pipeline_run(make_tiny_config(tmp_path / name)))
+        return (result.folder / "checkpoints/round-0002-step-00000/adapter.safetensors").read_bytes()
+
+    in_memory = train("memory")
+    monkeypatch.setattr(generation, "MAX_BYTES_IN_MEMORY", 0)
+    assert train("store") == in_memory
+
+
+def test_rewards_share_one_decoding_in_the_background(tmp_path, decodings, large_rounds):
     store, values = sample_and_score(make_three_weights_run(make_tiny_config(tmp_path)), [Channel(0), Channel(1)])
     assert len(decodings) == 8
     assert threading.main_thread() not in decodings.threads
     assert values["channel-1"].tolist() == [float(sample.image[1].float().mean()) for sample in store.read_samples(1)]
 
 
-def test_stored_scores_need_no_decoding(tmp_path, decodings):
+def test_stored_scores_need_no_decoding(tmp_path, decodings, large_rounds):
     run = make_three_weights_run(make_tiny_config(tmp_path))
     for _ in range(2):
         sample_and_score(run, [Channel(0)])
     assert len(decodings) == 8
 
 
-def test_remote_rewards_need_no_decoding(tmp_path, decodings):
+def test_remote_rewards_need_no_decoding(tmp_path, decodings, large_rounds):
     store, values = sample_and_score(make_three_weights_run(make_tiny_config(tmp_path)), [Channel(0, is_remote=True)])
     assert len(decodings) == 0
     assert values["channel-0"].tolist() == [float(sample.image[0].float().mean()) for sample in store.read_samples(1)]
 
 
-def test_scoring_holds_one_chunk_of_images(tmp_path, decodings, monkeypatch):
+def test_scoring_holds_one_chunk_of_images(tmp_path, decodings, large_rounds, monkeypatch):
     monkeypatch.setattr(prefetch, "MAX_CHUNK_BYTES", 10 * SAMPLE_BYTES)  # two whole batches of 4
     run = make_three_weights_run(make_tiny_config(tmp_path, sampling={"samples_per_prompt": 9}))
     store, values = sample_and_score(run, [Channel(0), Channel(1)])

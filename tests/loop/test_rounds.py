@@ -13,6 +13,7 @@ import shutil
 import signal
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
@@ -306,7 +307,8 @@ def test_resume_after_kill_at_any_write_is_exact(tmp_path, reference_adapter):
 
     def keep() -> None:
         if (write := next(writes)) % 9 == 3:
-            shutil.copytree(config.folder, tmp_path / f"{write:03d}" / "run", ignore=shutil.ignore_patterns("lock"))
+            with suppress(shutil.Error):  # the other thread may rename a staged file meanwhile
+                shutil.copytree(config.folder, tmp_path / f"{write:03d}" / "run", ignore=shutil.ignore_patterns("lock"))
 
     assert run_forked(lambda: run_to_end(config), on_write=keep, of=config.folder) == 0
     assert read_exported_adapter(config.folder) == reference_adapter

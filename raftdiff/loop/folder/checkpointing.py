@@ -35,6 +35,7 @@ def save_checkpoint(run: Run, context: Context, round: int, step: int, reports: 
     if not context.is_main:
         return
 
+    context.writer.wait()  # a run resumes from here with the stored samples
     context.check_lock()
     save_run_record(run)
     meta = {

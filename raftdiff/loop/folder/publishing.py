@@ -57,6 +57,7 @@ def publish_round(run: Run, context: Context, report: RoundReport, earlier: Sequ
     is_block_end = is_last or ends_block(run.config, run.algorithm, report.round, bool(report.evaluations))
     rounds_per_checkpoint = count_rounds_per_checkpoint(run.config, run.algorithm)
     with context.stop.deferred():
+        context.writer.wait()
         if context.is_main:
             context.check_lock()
             if is_block_end:

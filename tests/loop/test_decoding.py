@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import errno
 import io
+import os
 import sys
 import threading
 import weakref
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -172,35 +175,39 @@ def test_small_round_is_scored_without_decoding(tmp_path, decodings):
     assert all(sample.latents.any() for sample in stored)
 
 
+def call_before_writing(patch: pytest.MonkeyPatch, file: Path, function: Callable[[], object]) -> None:
+    rename = os.replace
+
+    def call_and_rename(source: Path, target: Path) -> None:
+        if Path(target) == file:
+            function()
+        rename(source, target)
+
+    patch.setattr(os, "replace", call_and_rename)
+
+
 def test_round_trains_while_its_last_batch_is_written(tmp_path, monkeypatch):
-    has_started_training = threading.Event()
-    write_samples = SampleStore.write_samples
-
-    def write_late(store: SampleStore, round: int, shard: int, samples: Sequence[Sample]) -> list[Sample]:
-        if store.paths.folder == config.folder and shard == 1:
-            assert has_started_training.wait(60)
-        return write_samples(store, round, shard, samples)
-
-    monkeypatch.setattr(SampleStore, "write_samples", write_late)
     config = make_tiny_config(tmp_path, rounds=1)
-    display = RecordingDisplay(lambda round, name: name == "train" and has_started_training.set())
-    run_rounds(replace(make_three_weights_run(config), display=display))
+    training = threading.Event()
+    overlaps = []
+    last_shard = config.paths.samples / "round-0001/part-00001.arrow"
+    call_before_writing(monkeypatch, last_shard, lambda: overlaps.append(training.wait(60)))
+    display = RecordingDisplay(lambda round, name: name == "train" and training.set())
+    run_rounds(make_three_weights_run(config, display=display))
+    assert overlaps == [True]
     assert len(SampleStore(config.folder).read_selection(1)) == 4
 
 
 def test_failed_write_ends_the_run_before_its_round_counts(tmp_path, monkeypatch):
-    write_samples = SampleStore.write_samples
-
-    def write_or_fail(store: SampleStore, round: int, shard: int, samples: Sequence[Sample]) -> list[Sample]:
-        if store.paths.folder == config.folder and (round, shard) == (2, 1):
-            raise StorageError("the disk is full")
-        return write_samples(store, round, shard, samples)
+    def fail() -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
 
     expected = run_rounds(make_three_weights_run(make_tiny_config(tmp_path / "whole")))
     config = make_tiny_config(tmp_path / "failing")
-    with monkeypatch.context() as patch, pytest.raises(StorageError, match="the disk is full"):
-        patch.setattr(SampleStore, "write_samples", write_or_fail)
-        run_rounds(make_three_weights_run(config))
+    with monkeypatch.context() as patch:
+        call_before_writing(patch, config.paths.samples / "round-0002/part-00001.arrow", fail)
+        with pytest.raises(StorageError, match="No space left on device"):
+            run_rounds(make_three_weights_run(config))
     assert [report.round for report in read_metrics(config.paths.metrics)] == [0, 1]
     resumed = run_rounds(make_three_weights_run(config), resume=True)
     assert resumed.reports[2].training == expected.reports[2].training

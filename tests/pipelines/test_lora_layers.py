@@ -10,10 +10,10 @@ from peft import LoraConfig, inject_adapter_in_model
 
 from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
-from raftdiff.pipelines.lora import lora
 from raftdiff.pipelines.lora.layers import merge_in_forward, merge_once, merge_weight, use_in_place_layers
+from raftdiff.pipelines.lora.lora import lora_enabled
 from raftdiff.runtime import _compat
-from raftdiff.runtime.devices.memory import has_room
+from raftdiff.runtime.devices import memory
 from raftdiff.runtime.devices.precision import DTYPES
 from raftdiff.stages.sampling import sample_candidates
 from support.gpu import GPU, needs_gpu
@@ -146,7 +146,7 @@ def test_merged_copy_runs_the_compiled_code_of_the_base_model():
     expected = model(x)
     graphs = []
     compiled = torch.compile(lambda x: model(x), backend=lambda graph, _: graphs.append(graph) or graph)
-    with lora.lora_enabled([model], enabled=False):
+    with lora_enabled([model], enabled=False):
         base = compiled(x)
     with merge_once([model[0]]):
         assert torch.dist(compiled(x), expected) < 0.1 * torch.dist(base, expected)
@@ -246,22 +246,29 @@ def test_predictions_without_gradients_merge_unless_rounding_spoils_their_differ
     assert torch.dist(merged, unmerged) < 0.2 * torch.dist(base, unmerged)
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize("has_memory", [True, False])
-def test_round_prepares_its_lora_once_and_copies_weights_only_if_there_is_room(has_memory, monkeypatch):
-    policy = make_policy()
-    perturb_adapter(policy)
+def count_weight_copies(device: object) -> int:
+    """Count the copies of a weight that the four batches of a round compute with."""
+    policy = make_policy(device=device)
+    torch.nn.init.normal_(policy.parameters()[1], std=0.1)
     weight = policy.denoiser.mid_block.attentions[0].transformer_blocks[0].attn1.to_q.weight
-    base_address = weight.data_ptr()
-    is_copy = set()
-    policy.denoiser.register_forward_hook(lambda *_: is_copy.add(weight.data_ptr() != base_address))
-    room_checks = []
-    monkeypatch.setattr(lora, "has_room", lambda *args: room_checks.append(args) or has_memory)
+    used = [weight.data]  # which keeps their addresses apart
+    policy.denoiser.register_forward_hook(lambda *_: used.append(weight.data))
     config = RunConfig(sampling={"samples_per_prompt": 2, "batch_size": 1, "num_inference_steps": 2})
-    assert len(sample_candidates(policy, PROMPTS[:2], config, 1)) == 4
-    assert len(room_checks) == 1
-    assert is_copy == {has_memory}
-    assert weight.data_ptr() == base_address
+    sample_candidates(policy, PROMPTS[:2], config, 1)
+    assert weight.data_ptr() == used[0].data_ptr()
+    return len({tensor.data_ptr() for tensor in used}) - 1
+
+
+@pytest.mark.integration
+def test_round_merges_once():
+    assert count_weight_copies("cpu") == 1
+
+
+@needs_gpu
+@pytest.mark.parametrize(("spare_fraction", "num_copies"), [(1 / 3, 1), (0, 0)])
+def test_weights_are_copied_only_if_the_gpu_has_room(spare_fraction, num_copies, monkeypatch):
+    monkeypatch.setattr(memory, "MAX_SPARE_FRACTION", spare_fraction)
+    assert count_weight_copies(GPU) == num_copies
 
 
 @pytest.mark.integration
@@ -271,13 +278,6 @@ def test_reference_leaves_frozen_weights_frozen():
     with policy.reference():
         assert not policy.adapter.is_enabled
     assert [parameter.requires_grad for parameter in policy.parameters()[:2]] == [False, True]
-
-
-@needs_gpu
-def test_room_is_a_part_of_the_free_memory():
-    _, total = torch.cuda.mem_get_info(GPU)
-    assert has_room(GPU, 2**20)
-    assert not has_room(GPU, total // 2)
 
 
 @pytest.mark.integration

@@ -41,6 +41,8 @@ VARIANTS: dict[str, dict[str, Any]] = {
     "xformers": {"attention": "xformers", "compile": False},
     "compiled": {"attention": "sdpa", "compile": True},
 }
+JUDGED_ERRORS = ("relative_error", "median_tensor_error")
+MAX_ERROR = 0.2  # rounding gives tiny models 0.005 to 0.02
 MAX_ERROR_RATIO = 2.0  # of a variant's error over that of `math`
 PROMPTS = [Prompt(text="a red circle"), Prompt(text="two blue squares on a white background")]
 # Transformers round their timestep and FLUX its guidance to 16 bits, which these values survive.
@@ -61,8 +63,8 @@ def measure(part: Part) -> None:
 
 
 def list_wrong_variants(errors: Mapping[str, Mapping[str, float]]) -> list[str]:
-    """List the variants whose error is not finite, or far above that of `math`."""
-    limits = {key: MAX_ERROR_RATIO * errors["math"][key] for key in ("relative_error", "median_tensor_error")}
+    """List the variants whose error is not finite, large, or far above that of `math`."""
+    limits = {key: min(MAX_ERROR, MAX_ERROR_RATIO * errors["math"][key]) for key in JUDGED_ERRORS}
     return [variant for variant, figures in errors.items() if not all(figures[key] <= limits[key] for key in limits)]
 
 

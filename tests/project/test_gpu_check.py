@@ -233,6 +233,7 @@ def test_gradient_is_wrong_far_above_rounding_or_if_not_finite():
     figures["nan"] = (math.nan, 0.02)
     errors = {name: {"relative_error": whole, "median_tensor_error": each} for name, (whole, each) in figures.items()}
     assert gradients.list_wrong_variants(errors) == ["far", "most", "nan"]
+    assert gradients.list_wrong_variants({"math": errors["most"]}) == ["math"]
 
 
 @needs_gpu

@@ -30,6 +30,7 @@ from raftdiff.stages.base_cache import cache_base_images
 from raftdiff.stages.context import Context, Display, LoggingDisplay
 from raftdiff.stages.evaluate import load_base_samples
 from raftdiff.stages.generation import make_held_out_jobs
+from raftdiff.storage.background import BackgroundWriter
 from raftdiff.storage.cache import Cache
 from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.lock import RunLock
@@ -141,10 +142,15 @@ class Run:
         """The first guidance scale of evaluations, which decides which round is best."""
         return next(iter(self.config.evaluation.guidance_scales), self.policy.guidance_scale)
 
+    @cached_property
+    def writer(self) -> BackgroundWriter:
+        """The `Context.writer` of this run."""
+        return BackgroundWriter()
+
     @property
     def checkpoints(self) -> CheckpointManager:
         """The saved states of the learner."""
-        return CheckpointManager(self.config.paths.checkpoints)
+        return CheckpointManager(self.config.paths.checkpoints, writer=self.writer)
 
     @property
     def remote_copy(self) -> RemoteCopy:
@@ -159,6 +165,7 @@ class Run:
             batcher=self.batcher,
             display=self.display,
             stop=stop,
+            writer=self.writer,
             check_lock=lock.check if lock else lambda: None,
             cost_tracker=CostTracker(self._count_work),
             cache_base_images=partial(cache_base_images, self.cache, self.policy) if self.cache else None,

@@ -19,6 +19,7 @@ from safetensors.torch import load_file
 from raftdiff.core.errors import ResumeError, truncate
 from raftdiff.core.types import JsonObject
 
+from .background import BackgroundWriter
 from .file_errors import RESTORE_HINT
 from .files import remove
 from .manifests import check_manifest, is_intact, publish_folder, read_meta
@@ -90,12 +91,14 @@ class CheckpointManager:
     Args:
         folder: the folder that contains the checkpoints.
         keep: the number of most recent end-of-round checkpoints to keep, at least 1.
+        writer: one that may be calling `save` in the background. Loading waits for it.
     """
 
-    def __init__(self, folder: Path, keep: int = 3) -> None:
+    def __init__(self, folder: Path, keep: int = 3, writer: BackgroundWriter | None = None) -> None:
         assert keep >= 1, keep
         self.folder = folder
         self.keep = keep
+        self._writer = writer or BackgroundWriter()
 
     def save(
         self,
@@ -148,7 +151,7 @@ class CheckpointManager:
         return self.folder / f"round-{round:04d}-step-{step:05d}"
 
     def list_rounds(self) -> list[int]:
-        """List the finished rounds that have a checkpoint, without verifying it."""
+        """List the finished rounds that have a checkpoint, without verifying it or waiting for the newest."""
         return [round for round, step in self._list_saved() if step == 0]
 
     def load_latest(self, *, skip_provisional: bool = False) -> tuple[Checkpoint | None, list[str]]:
@@ -160,6 +163,7 @@ class CheckpointManager:
         Returns:
             The checkpoint, or None if there is none, and a message for each later one that was skipped as corrupt.
         """
+        self._writer.wait()
         skipped: list[str] = []
         for round, step in reversed(self._list_saved()):
             try:
@@ -183,6 +187,7 @@ class CheckpointManager:
 
     def load_provisional(self) -> Checkpoint | None:
         """Load the latest checkpoint if it is provisional and matches its manifest. Others are not read in full."""
+        self._writer.wait()
         for round, step in self._list_saved()[-1:]:
             with suppress(OSError):  # `load_latest` reports a corrupt manifest
                 checkpoint = self._open(round, step)
@@ -196,7 +201,8 @@ class CheckpointManager:
         Raises:
             ResumeError: it is missing or corrupt.
         """
-        saved_rounds = [saved_round for saved_round, step in self._list_saved() if step == 0]
+        self._writer.wait()
+        saved_rounds = self.list_rounds()
         if round not in saved_rounds:
             rounds = ", ".join(map(str, saved_rounds)) or "none"
             raise ResumeError(f"{self.folder} has no checkpoint of round {round} (it has: {rounds}); {RESTORE_HINT}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -15,10 +16,12 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import ALGORITHMS
+from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.result import Result
 from raftdiff.reward_models.clip import ClipReward
 from raftdiff.runtime.devices.precision import DTYPES
 from raftdiff.runtime.processes.interrupts import Interrupted
+from raftdiff.storage.checkpoints import CheckpointManager
 from raftdiff.storage.samples import SampleStore
 from support import tiny_text
 from support.gpu import (
@@ -36,7 +39,7 @@ from support.gpu import (
 )
 from support.marks import mark_slow
 from support.rounding import assert_same, list_modules
-from support.tiny_runs import POLICY_GRADIENT, make_tiny_pipeline
+from support.tiny_runs import POLICY_GRADIENT, RecordingDisplay, make_pipeline_run, make_tiny_config, make_tiny_pipeline
 from support.tiny_text import make_tiny_encoder_decoder, make_tiny_language_model, make_tiny_tokenizer
 
 pytestmark = NEEDS_GPU
@@ -184,6 +187,24 @@ def test_interrupted_run_resumes_to_same_weights(placement: str, settings: dict[
 
     assert len(steps) == 2
     assert_same(flatten_trained_weights(result.folder), flatten_trained_weights(expected.folder), 1e-2)
+
+
+def test_next_round_samples_while_a_checkpoint_is_written(tmp_path: Path, monkeypatch):
+    is_sampling = threading.Event()
+    overlaps = []
+    rename = os.replace
+
+    def rename_late(source: Path, target: Path) -> None:
+        if Path(target).name == "round-0001-step-00000":
+            overlaps.append(is_sampling.wait(60))
+        rename(source, target)
+
+    monkeypatch.setattr(os, "replace", rename_late)
+    config = make_tiny_config(tmp_path)
+    display = RecordingDisplay(lambda *stage: stage == (2, "sample") and is_sampling.set())
+    run_rounds(make_pipeline_run(config, pipeline=load_pipeline("cuda"), display=display))
+    assert overlaps == [True]
+    assert CheckpointManager(config.paths.checkpoints).list_rounds() == [0, 1, 2]
 
 
 @pytest.mark.parametrize(("first", "second"), [("cuda", "cpu"), ("cpu", "cuda"), ("cuda", "diffusers-offload")])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
+from functools import partial
 
 import torch
 
@@ -23,19 +24,22 @@ from raftdiff.verdict.history import History
 from .earlier_result import find_recommended_ending
 
 
-def save_checkpoint(run: Run, context: Context, round: int, step: int, reports: Sequence[RoundReport]) -> None:
+def save_checkpoint(
+    run: Run, context: Context, round: int, step: int, reports: Sequence[RoundReport], *, wait: bool = True
+) -> None:
     """Save a checkpoint after `round` finished rounds and `step` optimizer steps of the next one.
 
     All processes must call this, because sharded state has to be gathered. The main process writes the files.
+    Without `wait`, a run on a single GPU goes on meanwhile.
     """
     costs = context.sum_costs() if step else ()  # those of finished rounds are in their reports
     if not context.is_main and not should_shard(run.accelerator):
         return
+    context.writer.wait()  # so that host memory holds one state at a time
     state = run.get_learner(context).state()
     if not context.is_main:
         return
 
-    context.writer.wait()  # a run resumes from here with the stored samples
     context.check_lock()
     save_run_record(run)
     meta = {
@@ -55,7 +59,12 @@ def save_checkpoint(run: Run, context: Context, round: int, step: int, reports: 
         context.paths.metrics.name: context.paths.metrics.read_bytes(),
     }
     keep_step = context.resume_step or 0
-    run.checkpoints.save(round, step, state, meta, rounds_to_keep, extra_files, keep_step=keep_step)
+    context.writer.submit(
+        partial(run.checkpoints.save, round, step, state, meta, rounds_to_keep, extra_files, keep_step=keep_step)
+    )
+    is_read_next = run.accelerator.num_processes > 1 or run.config.remote_uri is not None
+    if wait or is_read_next or context.stop or run.policy.device.type == "cpu":  # a CPU is not idle meanwhile
+        context.writer.wait()
 
 
 def save_run_record(run: Run) -> None:

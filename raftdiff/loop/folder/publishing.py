@@ -57,14 +57,14 @@ def publish_round(run: Run, context: Context, report: RoundReport, earlier: Sequ
     is_block_end = is_last or ends_block(run.config, run.algorithm, report.round, bool(report.evaluations))
     rounds_per_checkpoint = count_rounds_per_checkpoint(run.config, run.algorithm)
     with context.stop.deferred():
-        context.writer.wait()
         if context.is_main:
             context.check_lock()
             if is_block_end:
                 save_round_lora(run, context, report.round)
+            context.writer.wait()
             append_metrics(context.paths.metrics, report)
         if is_block_end or rounds_per_checkpoint == 1:
-            save_checkpoint(run, context, report.round, 0, reports)
+            save_checkpoint(run, context, report.round, 0, reports, wait=False)
 
     if context.is_main:
         discard_old_samples(run, context, reports, first_round=find_first_needed_round(run, earlier))

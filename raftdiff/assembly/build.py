@@ -211,7 +211,9 @@ def build(
             differentiable = [weighted.reward for weighted in scorers.trained]
             onload_for_reward_gradients(offloading, config.model, pipeline, differentiable, device)
     user_pipeline = pipeline if is_user_pipeline else None
-    prompt_check = load_prompt_check(config, held_out, user_pipeline, scorers.trained, scorers.held_out, display)
+    prompt_check = load_prompt_check(
+        config, held_out, user_pipeline, scorers.trained, scorers.held_out, display, device
+    )
 
     data, held_out_data, data_fingerprint = read_user_data(
         data_summary, config, policy, algorithm, display, cache, accelerator

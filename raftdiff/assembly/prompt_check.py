@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+import torch
+
 from raftdiff.config.schema import PROMPT_CHECK, ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.core.reward import FOLLOWS_PROMPTS, Reward, WeightedReward
@@ -18,6 +20,7 @@ from .rewards import build_reward
 
 # The second is for runs that train on the first.
 PROMPT_CHECK_MODELS = ("google/siglip-base-patch16-224", "openai/clip-vit-base-patch32")
+PROMPT_CHECK_BYTES = 4 * 10**9  # the room that it needs on a GPU: it stays there, and must not crowd a small one
 
 
 class PromptCheck(NamedTuple):
@@ -36,10 +39,9 @@ def load_prompt_check(
     trained: Sequence[WeightedReward],
     held_out: Sequence[WeightedReward],
     display: Display,
+    device: torch.device,
 ) -> PromptCheck:
     """Load a prompt check for a text-to-image model, unless a held-out reward is one. All processes must call this.
-
-    It runs on the CPU, so that it takes no memory from training.
 
     Args:
         config: the settings of the run or the evaluation.
@@ -48,7 +50,10 @@ def load_prompt_check(
         trained: the rewards of `config.rewards`.
         held_out: the held-out rewards that the user has chosen.
         display: told why the check could not be loaded.
+        device: that of the model, which must be loaded. The check runs there if there is room, and else on the CPU.
     """
+    from raftdiff.runtime.devices.memory import has_room
+
     has_own_check = any(weighted.weight > 0 and reads_prompts(weighted.reward) for weighted in held_out)
     is_name_taken = any(weighted.reward.name == PROMPT_CHECK for weighted in (*trained, *held_out))
     if has_own_check or is_name_taken:
@@ -60,7 +65,7 @@ def load_prompt_check(
     rewards = []
     errors = {}
     try:
-        rewards.append(build_reward(check))
+        rewards.append(build_reward(check, device=str(device) if has_room(device, PROMPT_CHECK_BYTES) else "cpu"))
     except RaftdiffError as error:
         errors[PROMPT_CHECK] = str(error)
     if errors := all_gather(errors):

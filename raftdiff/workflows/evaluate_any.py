@@ -125,7 +125,6 @@ def load_any_lora(
     rewards = load_rewards(config, held_out, reward_objects, device=str(device), allow_code=allow_code, display=display)
 
     trained, judges = rewards[: len(config.rewards)], rewards[len(config.rewards) :]
-    prompt_check = load_prompt_check(config, held_out, lora.pipeline, trained, judges, display)
     checks = CheckLog()
     with (
         _load_policy(lora, file, config, str(device)) as (policy, set_strength),
@@ -133,6 +132,7 @@ def load_any_lora(
         handle_stop_signals() as stop,
         checks.activate(strict=config.strict_checks),
     ):
+        prompt_check = load_prompt_check(config, held_out, lora.pipeline, trained, judges, display, device)
         policy.sampler.check_prompts([*held_out, *other_prompts])
         display.advance()
         batcher = make_probe_batcher(config, accelerator)

@@ -17,6 +17,7 @@ from raftdiff.reporting.cautions import PROMPTS_NOT_CHECKED
 from raftdiff.reward_models.clip import ClipReward
 from raftdiff.shapes.rewards import ShapesOracleReward
 from raftdiff.workflows.report import rewrite_report
+from support.gpu import CPU
 from support.tiny_runs import RecordingDisplay, make_pipeline_run, make_tiny_config
 
 pytestmark = pytest.mark.integration
@@ -38,7 +39,7 @@ TOY_CLIP = {"name": "clip", "options": {"model": "shapes"}}
 def test_check_is_added_if_needed_and_is_never_a_trained_reward(trained, held_out, expected):
     judges = [build_reward(RewardConfig(name=name)) for name in held_out]
     prompts = [Prompt(text="a red circle")]
-    check = load_prompt_check(RunConfig(rewards=trained), prompts, None, [], judges, RecordingDisplay())
+    check = load_prompt_check(RunConfig(rewards=trained), prompts, None, [], judges, RecordingDisplay(), CPU)
     assert [type(weighted.reward) for weighted in check.rewards] == expected
     assert not check.has_failed
 

@@ -15,7 +15,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.registry import ALGORITHMS
+from raftdiff.core.registry import ALGORITHMS, model_path
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.reporting.result import Result
 from raftdiff.reward_models.clip import ClipReward
@@ -205,6 +205,15 @@ def test_next_round_samples_while_a_checkpoint_is_written(tmp_path: Path, monkey
     run_rounds(make_pipeline_run(config, pipeline=load_pipeline("cuda"), display=display))
     assert overlaps == [True]
     assert CheckpointManager(config.paths.checkpoints).list_rounds() == [0, 1, 2]
+
+
+@pytest.mark.parametrize(("needed_bytes", "device"), [(1, GPU), (10**12, CPU)], ids=["room", "no-room"])
+def test_prompt_check_runs_on_the_gpu_if_there_is_room(needed_bytes, device, tmp_path: Path, monkeypatch):
+    monkeypatch.setattr("raftdiff.assembly.prompt_check.PROMPT_CHECK_BYTES", needed_bytes)
+    monkeypatch.setattr("raftdiff.assembly.prompt_check.PROMPT_CHECK_MODELS", [model_path("shapes", "clip")])
+    run = make_pipeline_run(make_tiny_config(tmp_path, model={"path": "me/model"}), pipeline=load_pipeline("cuda"))
+    [check] = run.held_out_rewards
+    assert list_devices(*check.reward.models) == {device}
 
 
 @pytest.mark.parametrize(("first", "second"), [("cuda", "cpu"), ("cpu", "cuda"), ("cuda", "diffusers-offload")])

@@ -20,6 +20,7 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Prompt
 from raftdiff.functional.intervals import MIN_COUNT
 from raftdiff.functional.preferences import choose_held_out_prompts
+from raftdiff.functional.spellings import label_spellings
 
 from .blind_votes import MAX_MISSING_VOTES, Tally, estimate_missing_votes, tally_votes
 from .leaderboard import compute_information_gain
@@ -63,9 +64,11 @@ class Arena:
         prompts = list({prompt.text: prompt for prompt in prompts}.values())  # the app has one input image for a text
         self.prompts = [prompt.text for prompt in prompts]
         self.held_out_prompts = self.prompts
-        if len(prompts) > 1:
-            held_out_ids = choose_held_out_prompts([prompt.id for prompt in prompts], HELD_OUT_FRACTION)
-            self.held_out_prompts = [prompt.text for prompt in prompts if prompt.id in held_out_ids] or self.prompts
+        labels = label_spellings(prompts)
+        if len(set(labels)) > 1:
+            held_out_ids = choose_held_out_prompts(labels, HELD_OUT_FRACTION)
+            held_out = [text for text, label in zip(self.prompts, labels, strict=True) if label in held_out_ids]
+            self.held_out_prompts = held_out or self.prompts
         # The test is over prompts, so each of its first votes gets another. Ids are hashes, and mix the topics.
         others = [prompt.text for prompt in sorted(prompts, key=lambda prompt: prompt.id)]
         num_compared = max(len(self.held_out_prompts), NUM_BLIND_VOTES)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import heapq
 import logging
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from itertools import islice
+from operator import attrgetter
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -19,7 +20,8 @@ from raftdiff.data.input_images import check_input_images
 from raftdiff.data.prompts import PromptSource, is_registered_source, load_prompts
 from raftdiff.data.triggers import add_trigger
 from raftdiff.functional.seeds import take_evenly
-from raftdiff.loop.folder.fingerprints import is_evaluated_on
+from raftdiff.functional.spellings import get_spelling_key
+from raftdiff.loop.folder.fingerprints import is_evaluated_on, is_trained_on
 from raftdiff.reward_models.requirements import list_columns
 
 from .prompt_columns import describe_unused_settings, list_other_columns
@@ -48,6 +50,8 @@ class PipelineSignature(NamedTuple):
     required_images: list[str]
 
 
+Split = tuple[list[Prompt], list[Prompt]]
+"""The training prompts and the evaluation prompts."""
 InspectFn = Callable[[ModelConfig, object], PipelineSignature | None]
 
 
@@ -142,19 +146,37 @@ def build_prompts(
     if config.evaluation.prompts and not trains:
         return [], add_triggers(load(config.evaluation.prompts), config.triggers)
     prompts = add_triggers(load(config.prompts.source, require_variety=True), config.triggers)
-    if not config.evaluation.prompts:
-        if config.evaluation.hold_out and trains_on_prompts and not _has_trained_on_all(config, prompts):
-            return _split_prompts(prompts)
+    if config.evaluation.prompts:
+        given_held_out = load(config.evaluation.prompts)
+        held_out = add_triggers(given_held_out, config.triggers)
+        excluded = list(held_out)
+        for trigger in config.triggers:  # a prompt is held out for all subjects
+            excluded += add_triggers(given_held_out, [trigger])
+
+        def split(key: Callable[[Prompt], str]) -> Split:
+            return _exclude(prompts, excluded, key), held_out
+
+    elif config.evaluation.hold_out and trains_on_prompts and not _has_trained_on_all(config, prompts):
+
+        def split(key: Callable[[Prompt], str]) -> Split:
+            return _split_prompts(prompts, key)
+
+    else:
         return prompts, prompts
-    given_held_out = load(config.evaluation.prompts)
-    held_out = add_triggers(given_held_out, config.triggers)
-    held_out_ids = {prompt.id for prompt in held_out}
-    for trigger in config.triggers:  # a prompt is held out for all subjects
-        held_out_ids.update(prompt.id for prompt in add_triggers(given_held_out, [trigger]))
-    prompts = [prompt for prompt in prompts if prompt.id not in held_out_ids]
-    if not prompts:
+
+    if config.paths.has_run:  # up to 0.9.0, only equal texts were one prompt, and a run keeps its split
+        earlier_split = split(attrgetter("id"))
+        if is_trained_on(config.folder, earlier_split[0]):
+            return earlier_split
+    training, evaluation = split(get_spelling_key)
+    if not training:
         raise ConfigError("every training prompt is also held out: change prompts.source or evaluation.prompts")
-    return prompts, held_out
+    return training, evaluation
+
+
+def _exclude(prompts: Sequence[Prompt], excluded: Sequence[Prompt], key: Callable[[Prompt], str]) -> list[Prompt]:
+    excluded_keys = set(map(key, excluded))
+    return [prompt for prompt in prompts if key(prompt) not in excluded_keys]
 
 
 def _has_trained_on_all(config: RunConfig, prompts: Sequence[Prompt]) -> bool:
@@ -200,16 +222,18 @@ def add_triggers(prompts: Sequence[Prompt], triggers: Sequence[str]) -> list[Pro
     return list({prompt.id: prompt for prompt in triggered}.values())
 
 
-def _split_prompts(prompts: list[Prompt]) -> tuple[list[Prompt], list[Prompt]]:
-    """Split prompts into training and held-out ones. If there are too few, both lists have all prompts."""
-    num_held_out = min(max(int(HELD_OUT_FRACTION * len(prompts)), MIN_HELD_OUT), MAX_HELD_OUT)
-    if len(prompts) - num_held_out < MIN_TRAINING_PROMPTS:
-        return prompts, prompts
+def _split_prompts(prompts: list[Prompt], key: Callable[[Prompt], str]) -> Split:
+    """Hold out some prompts, each for all with its `key`. If there are too few, both lists have all prompts."""
     # Ids are hashes, so this is a random choice that depends neither on the order of the file nor on the run's seed.
-    held_out_ids = set(heapq.nsmallest(num_held_out, (prompt.id for prompt in prompts)))
-    training = [prompt for prompt in prompts if prompt.id not in held_out_ids]
+    distinct: dict[str, str] = {}
+    for prompt in sorted(prompts, key=attrgetter("id")):
+        distinct.setdefault(key(prompt), prompt.id)
+    num_held_out = min(max(int(HELD_OUT_FRACTION * len(distinct)), MIN_HELD_OUT), MAX_HELD_OUT)
+    if len(distinct) - num_held_out < MIN_TRAINING_PROMPTS:
+        return prompts, prompts
+    held_out_ids = set(islice(distinct.values(), num_held_out))
     held_out = [prompt for prompt in prompts if prompt.id in held_out_ids]
-    return training, held_out
+    return _exclude(prompts, held_out, key), held_out
 
 
 def load_model_prompts(

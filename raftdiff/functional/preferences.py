@@ -17,6 +17,7 @@ from raftdiff.core.errors import DataError
 from raftdiff.core.types import Interval, Sample
 
 from .intervals import prompt_interval, proportion_interval
+from .spellings import label_spellings
 
 # Bounds of the calibration factor
 MIN_SCALE = 1e-3
@@ -48,10 +49,11 @@ def split_by_prompt(
     Raises:
         DataError: there are fewer than two prompts.
     """
-    prompt_ids = [preference.winner.prompt.id for preference in preferences]
+    prompt_ids = label_spellings([preference.winner.prompt for preference in preferences])
     held_out_ids = choose_held_out_prompts(prompt_ids, fraction, seed)
-    train = [preference for preference in preferences if preference.winner.prompt.id not in held_out_ids]
-    held_out = [preference for preference in preferences if preference.winner.prompt.id in held_out_ids]
+    labeled = list(zip(preferences, prompt_ids, strict=True))
+    train = [preference for preference, prompt_id in labeled if prompt_id not in held_out_ids]
+    held_out = [preference for preference, prompt_id in labeled if prompt_id in held_out_ids]
     return train, held_out
 
 

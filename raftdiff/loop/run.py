@@ -19,6 +19,7 @@ from raftdiff.core.policy import Policy, Sampler
 from raftdiff.core.references import ReferenceReward
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Example, Prompt, Sample
+from raftdiff.functional.spellings import get_spelling_key
 from raftdiff.reporting.tracking import Tracker
 from raftdiff.runtime.checks import CheckLog
 from raftdiff.runtime.cost_tracker import CostTracker
@@ -105,10 +106,10 @@ class Run:
         """The number of evaluation prompts that the run also trains on, as prompts or as captions of its data."""
         if not self.policy.is_conditional:  # only the rewards read its single prompt
             return 0
-        trained_ids = {example.sample.prompt.id for example in self.data}
+        trained_keys = {get_spelling_key(example.sample.prompt) for example in self.data}
         if self.algorithm.trains_on != "data":
-            trained_ids.update(prompt.id for prompt in self.prompts)
-        return sum(prompt.id in trained_ids for prompt in self.held_out)
+            trained_keys.update(map(get_spelling_key, self.prompts))
+        return sum(get_spelling_key(prompt) in trained_keys for prompt in self.held_out)
 
     @property
     def overlap_warning(self) -> str | None:

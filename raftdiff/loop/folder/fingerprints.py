@@ -46,7 +46,7 @@ def compute_fingerprints(run: Run) -> dict[str, str]:
         **_evaluation_fingerprints(run),
         **_reference_fingerprints(run),
         **_file_fingerprints(run.config),
-        TRAINING_PROMPTS: _hash([(prompt.id, prompt.metadata) for prompt in run.prompts]),
+        TRAINING_PROMPTS: _hash_training_prompts(run.prompts),
         DATA: run.data_fingerprint,
         BASE_MODEL: run.policy.fingerprint(),
     }
@@ -147,6 +147,15 @@ def load_fingerprints(folder: Path) -> dict[str, str] | None:
 def is_evaluated_on(folder: Path, prompts: Sequence[Prompt]) -> bool:
     """Return whether a folder has a run whose evaluation prompts are exactly these."""
     return (load_fingerprints(folder) or {}).get(EVALUATION_PROMPTS) == _hash([prompt.id for prompt in prompts])
+
+
+def is_trained_on(folder: Path, prompts: Sequence[Prompt]) -> bool:
+    """Return whether a folder has a run whose training prompts are exactly these."""
+    return (load_fingerprints(folder) or {}).get(TRAINING_PROMPTS) == _hash_training_prompts(prompts)
+
+
+def _hash_training_prompts(prompts: Sequence[Prompt]) -> str:
+    return _hash([(prompt.id, prompt.metadata) for prompt in prompts])
 
 
 def list_changed_inputs(folder: Path, fingerprints: Mapping[str, str]) -> list[str]:

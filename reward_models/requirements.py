@@ -13,6 +13,8 @@ from raftdiff.core.reward import PromptRequirement
 from raftdiff.core.types import Prompt
 from raftdiff.data.rows import find_column
 
+MAX_LISTED_PROMPTS = 50  # that a reward leaves out
+
 Requirements = Mapping[str, PromptRequirement | None]
 """The requirement of each reward by its name. None for a reward that applies to all prompts."""
 
@@ -60,13 +62,20 @@ def describe_coverage(requirements: Requirements, prompts: Sequence[Prompt], nou
     """Return a line for each reward that applies to only some prompts, which the line calls `noun`."""
     lines = []
     for name, requirement in requirements.items():
-        num_inapplicable = int(find_inapplicable(requirement, prompts).sum())
-        if requirement and num_inapplicable:
+        others = list(compress(prompts, find_inapplicable(requirement, prompts).tolist()))
+        if requirement and others:
+            left_out = f". It leaves out {_list_texts(others)}" if requirement.skips_prompts else ""
             lines.append(
-                f"reward {name!r} applies to {len(prompts) - num_inapplicable:,} of the {len(prompts):,} {noun}: it "
-                f"needs {requirement.description}"
+                f"reward {name!r} applies to {len(prompts) - len(others):,} of the {len(prompts):,} {noun}: it "
+                f"needs {requirement.description}{left_out}"
             )
     return lines
+
+
+def _list_texts(prompts: Sequence[Prompt]) -> str:
+    texts = list(dict.fromkeys(prompt.text for prompt in prompts))
+    listed = ", ".join(map(short_repr, texts[:MAX_LISTED_PROMPTS]))
+    return listed if len(texts) <= MAX_LISTED_PROMPTS else f"{listed}, and {len(texts) - MAX_LISTED_PROMPTS:,} more"
 
 
 def _find_unrewarded(requirements: Requirements, prompts: Sequence[Prompt]) -> torch.Tensor:

@@ -1,7 +1,7 @@
 """Means and proportions with 95% confidence intervals, by Student's t over prompts.
 
 Values of one prompt, such as two seeds or several votes, are not independent observations, so each prompt counts once.
-If there is only one prompt, as for an unconditional model, its samples are the observations. A bootstrap would be too
+If only one prompt has values, as for an unconditional model, its samples are the observations. A bootstrap would be too
 narrow for the few prompts that many runs evaluate on. `python -m benchmarks.error_rates` measures the error rates.
 """
 
@@ -48,7 +48,7 @@ def paired_interval(
     mean = float(observations.mean())
     # Means of equal values can differ in the last bit, so a comparison with 0 would miss them.
     if np.ptp(observations) <= 1e-12 * np.abs(observations).max():
-        is_single_prompt = clusters is not None and len(set(clusters)) == 1
+        is_single_prompt = clusters is not None and has_single_prompt(~np.isnan(values), clusters)
         bound = math.nan if is_single_prompt else mean
         return Interval(mean=mean, low=bound, high=bound, count=count)
     standard_error = observations.std(ddof=1) / math.sqrt(count)
@@ -151,13 +151,18 @@ def estimate_choice_bias(gain_P: np.ndarray, lead_P: np.ndarray, num_candidates:
     return float(covariance / lead_variance * expected_lead * num_shared / has_gain_P.sum())
 
 
+def has_single_prompt(present_N: np.ndarray, clusters: Sequence[str]) -> bool:
+    """Return whether the values that are present all belong to one prompt. Prompts without a value do not count."""
+    return len(np.unique(np.asarray(clusters)[present_N])) == 1
+
+
 def _average_by_prompt(value_RN: np.ndarray, clusters: Sequence[str]) -> np.ndarray:
     """Return the mean of each prompt, [R, P], NaN if it has no value. A single prompt's values are not averaged."""
     prompts, prompt_index_N = np.unique(np.asarray(clusters), return_inverse=True)
     assert len(prompt_index_N) == value_RN.shape[1]
-    if len(prompts) == 1:
-        return value_RN
     present_RN = ~np.isnan(value_RN)
+    if len(prompts) == 1 or has_single_prompt(present_RN.any(axis=0), clusters):
+        return value_RN
     sums = [np.bincount(prompt_index_N, weights=row) for row in np.where(present_RN, value_RN, 0.0)]
     counts = [np.bincount(prompt_index_N, weights=row) for row in present_RN]
     with np.errstate(invalid="ignore"):

@@ -58,7 +58,7 @@ def decide(config: RunConfig, reports: Sequence[RoundReport], saved_rounds: Cont
 
     last_round = reports[-1].round
     history = History.from_reports(config, reports).until(last_round)
-    has_enough_prompts = count_observations(history.num_prompts, history.seeds_per_prompt) >= MIN_COUNT_TO_ACT
+    has_enough_prompts = count_observations(history.num_scored_prompts, history.seeds_per_prompt) >= MIN_COUNT_TO_ACT
     if not config.evaluation.early_stopping or last_round not in history.rounds or not has_enough_prompts:
         return Decision("continue")
 

@@ -16,7 +16,13 @@ from raftdiff.config.run_commands import format_resume
 from raftdiff.config.schema import PROMPT_CHECK, RunConfig
 from raftdiff.core.errors import DataError
 from raftdiff.core.types import Evaluation, Interval, PairedEvaluation, RoundReport
-from raftdiff.functional.intervals import MIN_COUNT, bonferroni_level, difference_interval, gain_interval
+from raftdiff.functional.intervals import (
+    MIN_COUNT,
+    bonferroni_level,
+    difference_interval,
+    gain_interval,
+    has_single_prompt,
+)
 from raftdiff.functional.objectives import compute_moments
 
 from .evaluation import HELD_OUT_PAIRS, count_samples, get_mean
@@ -104,6 +110,13 @@ class History:
     def num_prompts(self) -> int:
         """The number of prompts in each evaluation."""
         return count_samples(self.base) // self.seeds_per_prompt
+
+    @property
+    def num_scored_prompts(self) -> int:
+        """The number of prompts on which the base model has a reward. Without a reward, it is `num_prompts`."""
+        scores = self.base.per_sample.get("reward", ())
+        scored = {index // self.seeds_per_prompt for index, score in enumerate(scores) if not math.isnan(score)}
+        return len(scored) or self.num_prompts
 
     @property
     def useful_gain(self) -> float:
@@ -217,7 +230,7 @@ class History:
             key = (name, round, reference, level)
             if key not in self._gains:
                 gain_N = np.subtract(after.per_sample[name], before.per_sample[name])
-                self._gains[key] = gain_interval(gain_N, self._label_prompts(len(gain_N)), level=level)
+                self._gains[key] = gain_interval(gain_N, self._label_prompts(gain_N), level=level)
             return self._gains[key]
         if name and name in after.metrics and name in before.metrics:
             return difference_interval(after.metrics[name], before.metrics[name], level=level)
@@ -229,17 +242,19 @@ class History:
         gain_PK = np.ma.masked_invalid(gain_N.reshape(-1, self.seeds_per_prompt))
         return np.ma.filled(gain_PK.mean(axis=1), math.nan)
 
-    def _label_prompts(self, num_samples: int) -> list[str]:
+    def _label_prompts(self, gain_N: np.ndarray) -> list[str]:
         """Return a prompt label for each sample of an evaluation, which is ordered by prompt, then seed."""
+        num_samples = len(gain_N)
         seeds_per_prompt = self.seeds_per_prompt
         if num_samples % seeds_per_prompt:
             raise DataError(
                 f"the rounds were evaluated on {num_samples} samples, which is not a multiple of {seeds_per_prompt}; "
                 "set evaluation.seeds_per_prompt to the value that the run started with"
             )
-        if num_samples == seeds_per_prompt:  # the seeds of a single prompt are the observations
-            seeds_per_prompt = 1
-        return [str(index // seeds_per_prompt) for index in range(num_samples)]
+        labels = [str(index // seeds_per_prompt) for index in range(num_samples)]
+        if has_single_prompt(~np.isnan(gain_N), labels):  # its seeds are the observations
+            return [str(index) for index in range(num_samples)]
+        return labels
 
     def list_changed_rewards(self, round: int) -> tuple[list[str], list[str]]:
         """Return the names of the rewards that are significantly better than the base model's, and of worse ones.

@@ -95,9 +95,8 @@ def choose_next_look(
     scales = [History.from_pair(config, latest, index) for index in range(len(latest.base))]
     first, *other_scales = scales
     list_part_looks = {"held-out": list_looks, "full-size": list_full_size_looks, "other-prompts": list_other_looks}
-    later_looks = [
-        seeds for seeds in list_part_looks[part](config, first.num_prompts) if seeds > latest.seeds_per_prompt
-    ]
+    num_prompts = first.num_prompts if part == "other-prompts" else first.num_scored_prompts
+    later_looks = [seeds for seeds in list_part_looks[part](config, num_prompts) if seeds > latest.seeds_per_prompt]
     faults = [fault for evidence in scales if (fault := find_sample_fault(evidence, round))]
     is_collapse_open = lacks_best_images(first.base) and all(fault.kind == "collapsed" for fault in faults)
     if not later_looks or (faults and not is_collapse_open):

@@ -484,7 +484,7 @@ def _classify_use(use: Use, round: int) -> Finding | None:
     gain = evidence.compare(evidence.objective, round)
     reason = describe_gain(evidence, gain)
     compare = f"Compare the samples at {use.name} in the report."
-    num_observations = count_observations(evidence.num_prompts, evidence.seeds_per_prompt)
+    num_observations = count_observations(evidence.num_scored_prompts, evidence.seeds_per_prompt)
     if evidence.objective and (objection := _find_objection(evidence, round)):
         finding = objection._replace(advice=objection.advice or retrain)
     elif evidence.objective and gain.count < MIN_COUNT <= num_observations:
@@ -584,7 +584,7 @@ def _advise_larger_evaluation(evidence: History, count: int) -> str:
         if not 0 < fraction < MAX_EVAL_FRACTION:
             return f"To measure the gain, add pairs to `data.path` until {GOOD_COUNT} are held out."
         remedy = format_settings({"data.eval_fraction": min(MAX_EVAL_FRACTION, fraction * GOOD_COUNT / max(1, count))})
-    elif evidence.num_prompts == 1:
+    elif evidence.num_scored_prompts == 1:
         remedy = format_settings({"evaluation.seeds_per_prompt": GOOD_COUNT})
     else:
         remedy = f"at least {MIN_COUNT} prompts in `evaluation.prompts`, and better {GOOD_COUNT}"

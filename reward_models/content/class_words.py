@@ -4,44 +4,82 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from itertools import dropwhile, takewhile
 
 from raftdiff.core.reward import PromptRequirement
 
-FILLER_WORDS = frozenset({"a", "an", "the", "of", "on", "in", "at", "with", "and", "or", "is"})
+# Captions that differ in one of these are told apart by what it refers to.
+RELATIONS = frozenset({"with", "without", "no", "not", "non", "on", "in", "at", "under", "above", "below", "behind"})
+ARTICLES = frozenset({"a", "an", "the", "any"})
+FILLER_WORDS = RELATIONS | ARTICLES | {"of", "and", "or", "is"}
 IRREGULAR_PLURALS = {"man": "men", "woman": "women", "person": "people", "child": "children"}
+IRREGULAR_SINGULARS = {plural: singular for singular, plural in IRREGULAR_PLURALS.items()}
+WITHOUT_SPACES = "\u3040-\u9fff"  # Chinese and Japanese, in which each character counts as a word
 
 
 def list_class_words(classes: Sequence[str]) -> list[str]:
-    """Return the words that tell the captions of classes apart.
+    """Return the words that tell the captions of classes apart, or else the captions themselves.
 
     >>> list_class_words(["a photo of an animal", "a photo of a vehicle"])
     ['animal', 'vehicle']
+    >>> list_class_words(["a person with glasses", "a person without glasses"])
+    ['glasses']
     """
     captions = [_split_words(caption) for caption in classes]
-    words = dict.fromkeys(word for caption in captions for word in caption)
-    return [word for word in words if word not in FILLER_WORDS and not all(word in caption for caption in captions)]
+    words = []
+    for caption in captions:
+        for index, word in enumerate(caption):
+            if all(word in other for other in captions):
+                continue
+            if word in RELATIONS:
+                words.append(_find_referent(word, caption[index + 1 :]))
+            elif word not in FILLER_WORDS:
+                words.append(word)
+    return list(dict.fromkeys(words or map(" ".join, captions)))
 
 
-def require_unnamed_class(classes: Sequence[str], skip_words: Sequence[str]) -> PromptRequirement:
-    """Leave out the prompts with one of `list_class_words` or `skip_words`, in the singular or the plural."""
-    words = list(dict.fromkeys([*list_class_words(classes), *(" ".join(_split_words(word)) for word in skip_words)]))
-    forms = [f" {form} " for word in words for form in _list_forms(word)]
+def _find_referent(relation: str, following: Sequence[str]) -> str:
+    """Return the word that a relation refers to: `hat` in "without a red hat at noon", `smoking` in "non-smoking"."""
+    without_articles = [word for word in following if word not in ARTICLES]
+    from_first_word = dropwhile(FILLER_WORDS.__contains__, without_articles)
+    phrase = list(takewhile(lambda word: word not in FILLER_WORDS, from_first_word)) or [relation]
+    return phrase[0] if relation == "non" else phrase[-1]
+
+
+def require_unnamed_class(
+    classes: Sequence[str], skip_words: Sequence[str], keep_words: Sequence[str]
+) -> PromptRequirement:
+    """Leave out the prompts with one of `list_class_words` or `skip_words` outside of their `keep_words`."""
+    words = list(dict.fromkeys([*list_class_words(classes), *map(_normalize, skip_words)]))
+    naming = _compile_phrases(words)
+    kept = _compile_phrases([_normalize(phrase) for phrase in keep_words])
 
     def names_class(text: str) -> bool:
-        padded = f" {' '.join(_split_words(text))} "
-        return any(form in padded for form in forms)
+        return bool(naming.search(kept.sub("|", _normalize(text))))
 
     return PromptRequirement(
-        description=f"a prompt that names no class ({', '.join(words)})",
+        description=f"a prompt that names no class ({', '.join(words)}; see its options skip_words and keep_words)",
         check=lambda prompts: [not names_class(prompt.text) for prompt in prompts],
         skips_prompts=True,
     )
 
 
+def _compile_phrases(phrases: Sequence[str]) -> re.Pattern[str]:
+    """Return a pattern for any of the phrases, in the singular or the plural. Without phrases, it never matches."""
+    forms = sorted({form for phrase in phrases for form in _list_forms(phrase) if phrase}, key=len, reverse=True)
+    return re.compile(rf"\b(?:{'|'.join(map(re.escape, forms)) or '(?!)'})\b")
+
+
+def _normalize(text: str) -> str:
+    return " ".join(_split_words(text))
+
+
 def _split_words(text: str) -> list[str]:
     """Split at all but letters and digits, so that `red_hair` and `1girl` of tag lists have two words each."""
-    return re.findall(r"[^\W\d_]+|\d+", text.casefold())
+    return re.findall(rf"[{WITHOUT_SPACES}]|[^\W\d_{WITHOUT_SPACES}]+|\d+", text.casefold())
 
 
 def _list_forms(word: str) -> list[str]:
-    return [word, f"{word}s", f"{word}es", re.sub("y$", "ies", word), IRREGULAR_PLURALS.get(word, word)]
+    plurals = [f"{word}s", f"{word}es", re.sub("y$", "ies", word), IRREGULAR_PLURALS.get(word, word)]
+    singulars = [re.sub(r"(?<=\w\w[^s])s$", "", word), re.sub("ies$", "y", word), IRREGULAR_SINGULARS.get(word, word)]
+    return [word, *plurals, *singulars]

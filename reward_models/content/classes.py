@@ -204,6 +204,7 @@ class BalanceReward(ClipClassesReward):
         *,
         targets: Sequence[float] | None = None,
         skip_words: Sequence[str] = (),
+        keep_words: Sequence[str] = (),
         revision: str | None = None,
         device: str = "cpu",
         dtype: Dtype = "fp32",
@@ -218,6 +219,7 @@ class BalanceReward(ClipClassesReward):
             targets: the share that each class should have, as fractions, percentages or ratios. By default, all are
                 equal.
             skip_words: further words or phrases that name a class, such as `female` and `she`.
+            keep_words: words, phrases or whole prompts that do not name a class, such as `man-made`.
             revision: branch, tag or commit, if `model` is the Hub ID of a model in transformers format.
             device: device of the model.
             dtype: dtype of the model's weights.
@@ -226,7 +228,8 @@ class BalanceReward(ClipClassesReward):
             ConfigError: there are fewer than two classes, one is given twice, or one has no positive target.
             WeightsError: weights are missing or do not match the model.
         """
-        self.requirement = self.get_requirement({"classes": classes, "targets": targets, "skip_words": skip_words})
+        options = {"classes": classes, "targets": targets, "skip_words": skip_words, "keep_words": keep_words}
+        self.requirement = self.get_requirement(options)
         self.targets = _normalize_targets(classes, targets)
         super().__init__(classes, model, pretrained, revision=revision, device=device, dtype=dtype)
 
@@ -235,7 +238,7 @@ class BalanceReward(ClipClassesReward):
         """Check the classes and targets, and leave out the prompts that name a class. See `Reward.get_requirement`."""
         _check_classes(cls.name, options["classes"])
         _normalize_targets(options["classes"], options["targets"])
-        return require_unnamed_class(options["classes"], options["skip_words"])
+        return require_unnamed_class(options["classes"], options["skip_words"], options.get("keep_words", ()))
 
 
 def _normalize_targets(classes: Sequence[str], targets: Sequence[float] | None) -> tuple[float, ...]:

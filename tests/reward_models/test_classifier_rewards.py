@@ -106,6 +106,29 @@ def test_balance_leaves_out_prompts_that_name_a_class(prompt, is_counted):
     assert requirement.check([Prompt(text=prompt)]) == [is_counted]
 
 
+GLASSES = ["a person with glasses", "a person without glasses"]
+JUDGES = ["a judge", "a judge with glasses", "a judge without glasses", "a judge without a hat", "a dog"]
+
+
+@pytest.mark.parametrize(
+    ("options", "left_out"),
+    [
+        ({"classes": GLASSES}, JUDGES[1:3]),
+        ({"classes": ["a person wearing glasses", "a person not wearing any glasses"]}, JUDGES[1:3]),
+        ({"classes": ["a person with a hat", "a person with no hat"]}, [JUDGES[3]]),
+        ({"classes": ["a photo of dogs", "a photo of cats"]}, ["a dog"]),
+        ({"classes": GLASSES, "skip_words": ["hats"]}, JUDGES[1:4]),
+        ({"classes": GLASSES, "keep_words": ["A judge without glasses"]}, [JUDGES[1]]),
+    ],
+)
+def test_run_lists_the_prompts_that_balance_leaves_out(options, left_out):
+    config = RunConfig(rewards=[{"name": "balance", "options": options}])
+    prompts = [Prompt(text=text) for text in JUDGES]
+    trained, lines = check_reward_coverage(config, Raft(), prompts, prompts, {}, allow_code=False)
+    assert [prompt.text for prompt in prompts if prompt not in trained] == left_out
+    assert lines[0].endswith(f"It leaves out {', '.join(map(repr, left_out))}")
+
+
 @pytest.mark.parametrize(("others", "expected"), [([], ["a cross"]), (["jpeg"], ["a cross", "a red cross"])])
 def test_run_trains_on_a_prompt_that_names_a_class_only_for_other_rewards(others, expected):
     config = RunConfig(rewards=[{"name": "balance", "options": {"classes": [RED, BLUE]}}, *others])

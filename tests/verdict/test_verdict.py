@@ -811,3 +811,12 @@ def test_summary_of_a_lost_blind_test_claims_no_gain():
     run = SimulatedRun({"preference": 1.0}).add(preference=0).add(preference=3)
     verdict = compute_run_verdict(run.config, run.reports, BlindTest(round=1, wins=0, losses=18, outcome="worse"))
     assert "got better" not in verdict.summary
+
+
+def test_prompts_without_a_score_do_not_count():
+    run = SimulatedRun(prompts=3, seeds=8)
+    is_left_out_N = np.arange(24) >= 8
+    for mean in (0, 3):
+        run.add(clip=np.where(is_left_out_N, np.nan, run.draw_scores(mean)))
+    assert run.exported.gains["reward"].count == 8
+    assert run.verdict.kind == "healthy"

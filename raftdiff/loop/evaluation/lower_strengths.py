@@ -78,8 +78,9 @@ def try_lower_strengths(
 
 def _may_gain_at_lower_strength(run: Run, full: PairedEvaluation) -> bool:
     """Return whether a strength can be chosen and measured. Faulty samples may hide the gain of a weaker LoRA."""
-    if not run.policy.can_scale_adapter or not list_looks(run.config, len(run.held_out)):
+    evidence = History.from_pair(run.config, full)
+    if not run.policy.can_scale_adapter or not list_looks(run.config, evidence.num_scored_prompts):
         return False
     if run.config.adapter.init_from:  # a lower strength would also weaken the LoRA that the run started from
         return False
-    return has_gain(run.config, full) or find_sample_fault(History.from_pair(run.config, full), full.round) is not None
+    return has_gain(run.config, full) or find_sample_fault(evidence, full.round) is not None

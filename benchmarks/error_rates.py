@@ -75,6 +75,7 @@ CASES = {
     "no gain, spread 0.5, 4 evaluations": Case(spread=0.5, rounds=4, preset="shapes-aesthetic"),
     "no gain, spread 0.5, 12 evaluations": Case(spread=0.5, rounds=12, preset="shapes-aesthetic"),
     "gain 0.2 at both sizes": Case(gain=0.2, preset="flux-pickscore"),
+    "gain 0.5 at both sizes": Case(gain=0.5, preset="flux-pickscore"),
     "gain 1 at both sizes": Case(gain=1.0, preset="flux-pickscore"),
     "gain 1, and none at the full size": Case(gain=1.0, full_size_gain=0.0, preset="flux-pickscore"),
     "gain 1, and -0.2 at the full size": Case(gain=1.0, full_size_gain=-0.2, preset="flux-pickscore"),

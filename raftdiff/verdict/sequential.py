@@ -4,10 +4,10 @@ It is a group sequential test with the Haybittle-Peto boundary (Haybittle, 1971;
 it only on overwhelming evidence, so that the last look can use the usual 95% interval.
 
 All parts follow the same rules, at every guidance scale. A part takes further seeds while the gain is open. If there is
-a gain, it also takes them while a reward seems to have fallen, and while the objective may be worse at another guidance
-scale or size. Broken or collapsed samples end it, unless images have too few seeds to be compared with the base model's
-best ones. With target shares, the held-out prompts take all seeds, because the result is then how close the shares are,
-and not only whether they are closer.
+a gain, it also takes them while a reward seems to have fallen, while the objective may be worse at another guidance
+scale, and until the gain is confirmed at the full size. Broken or collapsed samples end it, unless images have too few
+seeds to be compared with the base model's best ones. With target shares, the held-out prompts take all seeds, because
+the result is then how close the shares are, and not only whether they are closer.
 """
 
 from __future__ import annotations
@@ -112,24 +112,24 @@ def choose_next_look(
         return later_looks[0]
     if part == "full-size" and first.objective and first.rules_out_gain(round):
         return later_looks[0] if _is_success_open(first, round) else None
-    unconfirmed = scales if part == "full-size" else other_scales
-    is_open = any(_may_be_worse(evidence, round) for evidence in unconfirmed) or any(
+    if part == "full-size" and first.objective == "reward" and _is_unconfirmed(first, round):
+        return later_looks[0]
+    is_open = any(_may_be_worse(evidence, round) for evidence in other_scales) or any(
         _is_loss_open(evidence, round, name) for evidence in scales for name in evidence.rewards
     )
     return later_looks[0] if is_open else None
 
 
-def excludes_loss(evidence: History, round: int) -> bool:
-    """Return whether the interval of the objective excludes a loss of half a useful gain.
-
-    It is a test of non-inferiority, because a second proof of the gain would take as many seeds as the first.
-    """
-    return evidence.compare(evidence.objective, round).low > -evidence.useful_gain / 2
-
-
 def keeps_gain(evidence: History, round: int) -> bool:
-    """Return whether a model that gains at the training size passes at the full size, where it needs a gain too."""
-    return excludes_loss(evidence, round) and not evidence.rules_out_gain(round)
+    """Return whether the gain at the full size is significant, and may be useful, as at the training size."""
+    gain = evidence.compare(evidence.objective, round)
+    return gain.count >= MIN_COUNT and gain.low > 0 and not evidence.rules_out_gain(round)
+
+
+def _is_unconfirmed(evidence: History, round: int) -> bool:
+    """Return whether neither a gain nor a loss is certain enough to end the test early."""
+    gain = evidence.compare_at_level("reward", round, level=EARLY_LEVEL)
+    return gain.count < MIN_COUNT or not gain.excludes_zero
 
 
 def _lacks_gain(evidence: History, round: int) -> bool:
@@ -166,6 +166,7 @@ def _is_loss_open(evidence: History, round: int, name: str) -> bool:
 
 
 def _may_be_worse(evidence: History, round: int) -> bool:
-    """Return whether a loss in the objective is neither certain nor excluded."""
+    """Return whether a loss in the objective is not certain, and one of half a useful gain is not excluded."""
     is_certain = evidence.compare_at_level("reward", round, level=EARLY_LEVEL).high < 0
-    return not is_certain and not excludes_loss(evidence, round)
+    is_excluded = evidence.compare(evidence.objective, round).low > -evidence.useful_gain / 2
+    return not is_certain and not is_excluded

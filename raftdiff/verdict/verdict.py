@@ -40,7 +40,7 @@ from .faults import (
 )
 from .health import compute_change, describe_truncation, find_least_variety, list_defects
 from .history import History
-from .sequential import count_observations, excludes_loss, keeps_gain
+from .sequential import count_observations, keeps_gain
 from .shares import describe_share_changes, find_remaining_bias
 from .strength import describe_strength
 from .wording import (
@@ -258,6 +258,9 @@ def judge_model(
     if config.adapter.init_from and config.adapter.reference == "start" and not has_run:  # a run's report says so
         sentences.append(f"Here, the base model includes the LoRA {config.adapter.init_from}.")
         summary += "; it was compared with the LoRA that it started from"
+    size = config.evaluation.full_size
+    if size and "full-size" not in final and decisive.kind == "healthy":
+        summary += f"; its gain is not confirmed at {size.width}x{size.height} pixels"
     if final["held-out"].aligned[0].is_on_training_prompts:
         summary += f"; {ONLY_THESE_PROMPTS}"
     message = " ".join(sentences)
@@ -485,13 +488,14 @@ def _classify_use(use: Use, round: int) -> Finding | None:
     reason = describe_gain(evidence, gain)
     compare = f"Compare the samples at {use.name} in the report."
     num_observations = count_observations(evidence.num_scored_prompts, evidence.seeds_per_prompt)
+    is_measurable = gain.count >= MIN_COUNT or (gain.count > 0 and evidence.num_scored_prompts == 1)
     if evidence.objective and (objection := _find_objection(evidence, round)):
         finding = objection._replace(advice=objection.advice or retrain)
     elif evidence.objective and gain.count < MIN_COUNT <= num_observations:
         finding = Finding("inconclusive", f"a sample of {gain.count} has scores", compare, TOO_FEW_SCORES)
     elif use.needs_gain and gain.count >= MIN_COUNT and evidence.rules_out_gain(round):
         finding = Finding("unimproved", f"{reason}, which rules out a useful gain", retrain)
-    elif use.needs_gain and gain.count >= MIN_COUNT and not excludes_loss(evidence, round):
+    elif use.needs_gain and is_measurable and not keeps_gain(evidence, round):
         finding = Finding("inconclusive", f"{reason}, which may be chance", f"{compare} {retrain}")
     elif gain.count and not gain.excludes_zero:
         finding = Finding("healthy", f"{reason}, which may be chance")

@@ -398,7 +398,8 @@ def test_run_without_a_gain_is_rarely_healthy(prompts, rounds, spread):
 @pytest.mark.parametrize(
     ("truth", "runs", "low", "high"),
     [
-        ("gain 0.2 at both sizes", 60, 0.75, 1),
+        ("gain 0.5 at both sizes", 20, 0.9, 1),
+        ("gain 1, and none at the full size", 60, 0, 0.05),
         ("gain 1, and -0.2 at the full size", 20, 0, 0),
         ("successes rise from 0 to 3%", 40, 0.7, 1),
         ("gain 0.02, measured precisely", 10, 0, 0),
@@ -611,9 +612,15 @@ def test_verdict_reads_the_full_size(outcome, kind):
 
 @pytest.mark.parametrize(
     ("gain", "kind", "seeds"),
-    [(0.5, "healthy", None), (0.25, "healthy", None), (0.1, "inconclusive", 2), (-0.2, "unimproved", None)],
+    [
+        (0.6, "healthy", None),
+        (0.35, "healthy", 2),
+        (0.25, "inconclusive", 2),
+        (0.1, "inconclusive", 2),
+        (-0.2, "unimproved", None),
+    ],
 )
-def test_full_size_takes_more_seeds_only_while_it_may_be_worse(gain, kind, seeds):
+def test_full_size_takes_more_seeds_until_the_gain_is_certain(gain, kind, seeds):
     other = SimulatedRun(prompts=48, seeds=1)
     score_N = other.draw_scores(0)
     other.add(clip=score_N).add(clip=score_N + other.draw_scores(gain))  # an interval of +-0.29

@@ -14,7 +14,7 @@ import torch
 
 from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.reward import FOLLOWS_PROMPTS, DifferentiableReward, ModelSize
-from raftdiff.core.types import Sample
+from raftdiff.core.types import Prompt, Sample
 
 from .encoders import load_clip_encoder
 from .encoders.preprocessing import Resize
@@ -79,6 +79,10 @@ class ClipReward(DifferentiableReward):
     def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
         """Describe its encoder. See `Reward.list_model_sizes`."""
         return list_encoder_sizes(options["model"])
+
+    def can_read(self, prompts: Sequence[Prompt]) -> list[bool]:
+        """Check the length and the script of each prompt. See `Reward.can_read`."""
+        return self.encoder.can_read([prompt.text for prompt in prompts])
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score each sample, from -`scale` to `scale` if `scale` is given. See `Reward.score`."""

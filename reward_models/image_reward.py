@@ -21,7 +21,8 @@ from transformers.image_utils import OPENAI_CLIP_MEAN, OPENAI_CLIP_STD
 from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.errors import WeightsError
 from raftdiff.core.reward import DifferentiableReward, ModelSize
-from raftdiff.core.types import Sample
+from raftdiff.core.types import Prompt, Sample
+from raftdiff.reward_models import text_range
 
 from . import outputs
 from .encoders.preprocessing import Preprocessing
@@ -226,10 +227,18 @@ class ImageReward(DifferentiableReward):
         """Score images with gradients. See `DifferentiableReward.score_with_gradients`."""
         return self._score_pixels(self.preprocess(images * 255), prompts)
 
+    def can_read(self, prompts: Sequence[Prompt]) -> list[bool]:
+        """Check the length and the script of each prompt. See `Reward.can_read`."""
+        texts = [prompt.text for prompt in prompts]
+        return text_range.can_read(texts, lambda texts: self._tokenize(texts).input_ids, len(self._tokenizer))
+
+    def _tokenize(self, texts: list[str]) -> Any:
+        return self._tokenizer(
+            texts, padding="max_length", truncation=True, max_length=MAX_PROMPT_TOKENS, return_tensors="pt"
+        )
+
     def _score_pixels(self, pixels: torch.Tensor, prompts: Sequence[str]) -> torch.Tensor:
         """Score preprocessed images, float32 [B] on the model's device."""
-        tokens = self._tokenizer(
-            list(prompts), padding="max_length", truncation=True, max_length=MAX_PROMPT_TOKENS, return_tensors="pt"
-        ).to(self._device)
+        tokens = self._tokenize(list(prompts)).to(self._device)
         raw_B = self.model(pixels.to(self._device, self._dtype), tokens.input_ids, tokens.attention_mask)
         return (raw_B - REWARD_MEAN) / REWARD_STD

@@ -9,7 +9,7 @@ import torch
 
 from raftdiff.config.schema import PROMPT_CHECK, ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.errors import RaftdiffError
-from raftdiff.core.reward import FOLLOWS_PROMPTS, Reward, WeightedReward
+from raftdiff.core.reward import FOLLOWS_PROMPTS, PromptRequirement, Reward, WeightedReward
 from raftdiff.core.types import Prompt
 from raftdiff.reporting.usage import is_hub_id
 from raftdiff.runtime.processes.distributed import all_gather
@@ -71,6 +71,9 @@ def load_prompt_check(
     if errors := all_gather(errors):
         display.log(f"the prompt check is skipped, because its model is missing: {errors[PROMPT_CHECK]}")
         return PromptCheck([], has_failed=True)
+    reward = rewards[0].reward
+    if not all(reward.can_read(prompts)):  # its scores of those would be noise, and could pass for a gain or for harm
+        reward.requirement = PromptRequirement(description="a prompt that it can read", check=reward.can_read)
     return PromptCheck(rewards)
 
 

@@ -112,6 +112,10 @@ class Reward(ABC):
         """
         return []
 
+    def can_read(self, prompts: Sequence[Prompt]) -> list[bool]:
+        """Return for each prompt whether it can read all of it. A verdict says how many it cannot. By default, all."""
+        return [True] * len(prompts)
+
     def probe_server(self) -> None:  # noqa: B027
         """Check that its server, if it has one, supports what it needs. A run calls this before it starts.
 

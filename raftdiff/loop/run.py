@@ -20,6 +20,7 @@ from raftdiff.core.references import ReferenceReward
 from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import Example, Prompt, Sample
 from raftdiff.functional.spellings import get_spelling_key
+from raftdiff.reporting.cautions import describe_unread_prompts
 from raftdiff.reporting.tracking import Tracker
 from raftdiff.runtime.checks import CheckLog
 from raftdiff.runtime.cost_tracker import CostTracker
@@ -110,6 +111,11 @@ class Run:
         if self.algorithm.trains_on != "data":
             trained_keys.update(map(get_spelling_key, self.prompts))
         return sum(get_spelling_key(prompt) in trained_keys for prompt in self.held_out)
+
+    @cached_property
+    def unread_warning(self) -> str | None:
+        """A clause on the evaluation prompts that a reward cannot read."""
+        return describe_unread_prompts([*self.rewards, *self.held_out_rewards], self.held_out)
 
     @property
     def overlap_warning(self) -> str | None:

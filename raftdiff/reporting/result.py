@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from PIL import Image
 
-from raftdiff.config.schema import RunConfig
+from raftdiff.config.schema import PROMPT_CHECK, RunConfig
 from raftdiff.core.commands import format_pip_install
 from raftdiff.core.errors import DataError, MissingExtraError
 from raftdiff.core.layout import RunPaths
@@ -90,10 +90,13 @@ class Result:
             The result, without `notes` and `pipeline`.
         """
         record = read_run_record(config.paths) or RunRecord(load_snippet="")
+        final = collect_evidence(config, list_standing_reports(reports))
         verdict = add_cautions(
             compute_run_verdict(config, reports, read_blind_test(config.paths)),
             checks=record.checks,
-            lacks_prompt_check=record.lacks_prompt_check,
+            # A run may have been evaluated before the model of the check went missing.
+            lacks_prompt_check=record.lacks_prompt_check and PROMPT_CHECK not in final["held-out"].aligned[0].judges,
+            unread_warning=record.unread_warning,
             overlap_warning=record.overlap_warning,
             matches=MatchStore(config.folder),
         )
@@ -101,7 +104,7 @@ class Result:
             config=config,
             reports=tuple(reports),
             verdict=verdict,
-            final=collect_evidence(config, list_standing_reports(reports)),
+            final=final,
             comfyui_path=find_comfyui_lora(config.folder, verdict.round),
             load_snippet=record.load_snippet.replace(PATH_PLACEHOLDER, str(config.paths.lora)),
             overlap_warning=record.overlap_warning,

@@ -23,6 +23,8 @@ class RunRecord(pydantic.BaseModel, frozen=True):
     """The results of the numerical checks."""
     lacks_prompt_check: bool = False
     """Whether no reward has checked that the images follow their prompts, although one should."""
+    unread_warning: str | None = None
+    """A clause on the evaluation prompts that a reward cannot read."""
 
 
 def write_run_record(paths: RunPaths, record: RunRecord) -> None:

@@ -72,7 +72,7 @@ def find_large_loss(history: History, round: int) -> Fault | None:
 def find_unscored(history: History, round: int) -> dict[str, str]:
     """Return a clause for each reward that fails far more often than on the base model's samples, by its name."""
     # Several rewards can each fail on a few samples, all of which then lack the combined reward.
-    for names in (history.rewards, ["reward"]):
+    for names in ([*history.trained_rewards, *history.chosen_judges], ["reward"]):
         clauses = {name: describe_unscored(history.evaluations[round], history.base, name) for name in names}
         if unscored := {name: clause for name, clause in clauses.items() if clause}:
             return unscored

@@ -160,7 +160,9 @@ class History:
         config = self.config
         rewards = (*config.rewards, *config.evaluation.held_out_rewards)
         unweighted = {reward.reported_name for reward in rewards if not reward.weight}  # judges in runs before 0.8.0
-        return [name for name in self.base.judges if name in self.base.per_sample and name not in unweighted]
+        names = [name for name in self.base.judges if name in self.base.per_sample and name not in unweighted]
+        has_check = all(PROMPT_CHECK in evaluation.per_sample for evaluation in self.evaluations.values())
+        return [name for name in names if has_check or name != PROMPT_CHECK]  # a run can resume without it
 
     @property
     def chosen_judges(self) -> list[str]:

@@ -434,6 +434,7 @@ def _load_run(
             judge_model(replace(history, config=config), {**final, "held-out": held_out}, blind_test),
             checks=run.checks,
             lacks_prompt_check=run.lacks_prompt_check,
+            unread_warning=run.unread_warning,
             overlap_warning=run.overlap_warning,
             matches=MatchStore(saved.config.folder) if is_as_voted else None,
         )

@@ -36,7 +36,7 @@ from raftdiff.loop.evaluation.many_seeds import draw_many_seeds
 from raftdiff.loop.evaluation.references import set_reward_baselines
 from raftdiff.loop.evaluation_size import count_many_seed_images
 from raftdiff.loop.trial import check_rewards_score_alone
-from raftdiff.reporting.cautions import add_cautions
+from raftdiff.reporting.cautions import add_cautions, describe_unread_prompts
 from raftdiff.reporting.report import write_evaluation_report
 from raftdiff.reward_models.requirements import (
     check_any_prompt_has_reward,
@@ -158,7 +158,10 @@ def load_any_lora(
 
         def judge(final: Mapping[FinalPart, PairedEvaluation]) -> Verdict:
             verdict = judge_model(History.from_pair(config, final["held-out"]), final)
-            return add_cautions(verdict, checks=checks, lacks_prompt_check=prompt_check.has_failed)
+            unread_warning = describe_unread_prompts([*rewards, *prompt_check.rewards], held_out)
+            return add_cautions(
+                verdict, checks=checks, lacks_prompt_check=prompt_check.has_failed, unread_warning=unread_warning
+            )
 
         yield LoadedLora(name=lora.name, evaluation=evaluation, set_strength=set_strength, judge=judge), report_path
 

@@ -23,7 +23,7 @@ from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.core.reward import Features
 from raftdiff.core.suggestions import suggest_name
 from raftdiff.core.types import Sample
-from raftdiff.reward_models import outputs
+from raftdiff.reward_models import outputs, text_range
 from raftdiff.reward_models.pretrained import (
     describe_source,
     format_error,
@@ -123,6 +123,8 @@ class ImageEncoder(Features):
 class ClipEncoder(ImageEncoder):
     """Base class of models that embed images and texts in the same space. Use `load_clip_encoder` to get one."""
 
+    _vocab_size: int
+
     def __init__(self, device: str, dtype: Dtype) -> None:
         """Create empty caches for images and texts. See `ImageEncoder.__init__`."""
         super().__init__(device, dtype)
@@ -130,8 +132,16 @@ class ClipEncoder(ImageEncoder):
         self._text_batcher = _make_batcher("texts")
 
     @abstractmethod
+    def _tokenize(self, texts: list[str]) -> torch.Tensor:
+        """Return the token ids of texts, [B, T], padded or truncated to the model's context."""
+
+    @abstractmethod
     def _encode_texts(self, texts: list[str]) -> torch.Tensor:
         """Return the embeddings of texts, [B, D]. Truncate texts that exceed the model's context."""
+
+    def can_read(self, texts: Sequence[str]) -> list[bool]:
+        """Return for each text whether the model reads all of it. See `text_range.can_read`."""
+        return text_range.can_read(texts, self._tokenize, self._vocab_size)
 
     @property
     def logit_scale(self) -> float:
@@ -250,6 +260,7 @@ class OpenClipEncoder(ClipEncoder):
             ) from error
         self.model.requires_grad_(False)
         self.models = [self.model]
+        self._vocab_size = self.model.vocab_size
 
         config = cast(dict[str, Any], open_clip.get_model_preprocess_cfg(self.model))
         if config["resize_mode"] not in get_args(Resize):
@@ -270,8 +281,11 @@ class OpenClipEncoder(ClipEncoder):
     def _encode_images(self, pixels: torch.Tensor) -> torch.Tensor:
         return self.model.encode_image(pixels)
 
+    def _tokenize(self, texts: list[str]) -> torch.Tensor:
+        return self._tokenizer(texts)
+
     def _encode_texts(self, texts: list[str]) -> torch.Tensor:
-        return self.model.encode_text(self._tokenizer(texts).to(self._device))
+        return self.model.encode_text(self._tokenize(texts).to(self._device))
 
 
 class TransformersClipEncoder(ClipEncoder):
@@ -308,8 +322,8 @@ class TransformersClipEncoder(ClipEncoder):
 
         processor_source = processor or model
         processor_revision = None if processor else revision
-        vocab_size = self.model.config.text_config.vocab_size
-        self._tokenizer = load_tokenizer(processor_source, vocab_size=vocab_size, revision=processor_revision)
+        self._vocab_size = self.model.config.text_config.vocab_size
+        self._tokenizer = load_tokenizer(processor_source, vocab_size=self._vocab_size, revision=processor_revision)
         image_processor = load_pretrained(AutoImageProcessor, processor_source, revision=processor_revision)
         self.preprocess = read_processor(image_processor, processor_source)
         size = self.model.config.vision_config.image_size
@@ -322,7 +336,7 @@ class TransformersClipEncoder(ClipEncoder):
     def _encode_images(self, pixels: torch.Tensor) -> torch.Tensor:
         return self.model.get_image_features(pixels).pooler_output
 
-    def _encode_texts(self, texts: list[str]) -> torch.Tensor:
+    def _tokenize(self, texts: list[str]) -> torch.Tensor:
         # SigLIP was trained on lowercase texts, padded on the right to the full context, without an attention mask.
         # CLIP reads the end-of-text token and nothing after it, so padding does not affect it.
         if self._model_type == "siglip":
@@ -335,7 +349,10 @@ class TransformersClipEncoder(ClipEncoder):
             max_length=self.model.config.text_config.max_position_embeddings,
             return_tensors="pt",
         )
-        return self.model.get_text_features(tokens["input_ids"].to(self._device)).pooler_output
+        return tokens["input_ids"]
+
+    def _encode_texts(self, texts: list[str]) -> torch.Tensor:
+        return self.model.get_text_features(self._tokenize(texts).to(self._device)).pooler_output
 
 
 class VisionEncoder(ImageEncoder):

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from types import SimpleNamespace
 
 import pytest
 
 from raftdiff.assembly.prompt_check import PROMPT_CHECK_MODELS, choose_prompt_check, load_prompt_check
 from raftdiff.assembly.rewards import build_reward
+from raftdiff.config.overrides import override_config
 from raftdiff.config.schema import PROMPT_CHECK, RewardConfig, RunConfig
 from raftdiff.core.errors import ChangedRunError, WeightsError
 from raftdiff.core.registry import model_path
@@ -71,8 +73,26 @@ def test_run_with_the_model_reports_the_check_and_needs_it_to_resume(tmp_path, m
     assert result.aligned[0].judges == (PROMPT_CHECK,)
     assert PROMPTS_NOT_CHECKED not in result.verdict.summary
     monkeypatch.undo()
-    with pytest.raises(WeightsError, match=PROMPT_CHECK):
+    with pytest.raises(WeightsError, match="`evaluation.verify_rewards: false`"):
         run_rounds(make_pipeline_run(config), resume=True)
+    advised = override_config(config, evaluation={"verify_rewards": False})
+    assert run_rounds(make_pipeline_run(advised), resume=True).verdict == result.verdict
+    resumed = run_rounds(make_pipeline_run(advised.model_copy(update={"rounds": 2})), resume=True)
+    assert resumed.reports[-1].round == 2
+    assert (PROMPTS_NOT_CHECKED in resumed.verdict.summary) == (resumed.aligned[0].judges == ())
+
+
+@pytest.mark.parametrize("readable", [[], ["a red cross"]])
+def test_prompts_that_the_check_cannot_read_get_no_score_and_are_counted(tmp_path, monkeypatch, readable):
+    monkeypatch.setattr(MODELS, [model_path("shapes", "clip")])
+    prompts = ["一只红狐狸", "soft light, " * 40 + "a red circle", *readable]
+    evaluation = {"prompts": prompts, "seeds_per_prompt": 1}
+    config = make_tiny_config(tmp_path, rounds=1, model={"path": "me/model"}, evaluation=evaluation)
+    result = run_rounds(make_pipeline_run(config))
+    scores = result.aligned[0].per_sample.get(PROMPT_CHECK, ())
+    assert sum(map(math.isfinite, scores)) == len(readable)
+    assert f"the prompt check could not read 2 of the {len(prompts)} prompts" in result.verdict.summary
+    assert run_rounds(make_pipeline_run(config), resume=True).verdict == result.verdict
 
 
 @pytest.mark.parametrize("is_file", [False, True])

@@ -76,6 +76,7 @@ def save_run_record(run: Run) -> None:
         overlap_warning=run.overlap_warning,
         checks=tuple(run.checks),
         lacks_prompt_check=run.lacks_prompt_check,
+        unread_warning=run.unread_warning,
     )
     write_run_record(paths, record)
 

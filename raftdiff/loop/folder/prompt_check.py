@@ -1,4 +1,4 @@
-"""A run that resumes has the default prompt check if, and only if, it started with it."""
+"""A run that resumes has the default prompt check only if all its evaluations have had it."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from raftdiff.storage.metrics import read_metrics
 
 
 def keep_prompt_check(run: Run) -> Run:
-    """Drop the prompt check if the base model was evaluated without it, because no round could be compared."""
+    """Drop the prompt check if an evaluation lacks it, because the rounds could not be compared."""
     others = [weighted for weighted in run.held_out_rewards if weighted.reward.name != PROMPT_CHECK]
-    if len(others) == len(run.held_out_rewards) or _started_with_check(run) is not False:
+    if len(others) == len(run.held_out_rewards) or _has_had_check(run) is not False:
         return run
     return replace(run, held_out_rewards=others, lacks_prompt_check=True)
 
@@ -22,18 +22,22 @@ def keep_prompt_check(run: Run) -> Run:
 def require_prompt_check(run: Run) -> None:
     """Raise WeightsError if the run started with the prompt check, which cannot be loaded now.
 
+    Without `evaluation.verify_rewards`, the run continues, and its verdict says that the prompts were not checked.
     Call it after the settings and prompts are known to be unchanged, because they decide which model is needed.
     """
-    if run.lacks_prompt_check and _started_with_check(run):
+    if run.lacks_prompt_check and run.config.evaluation.verify_rewards and _has_had_check(run):
         raise WeightsError(
             f"{run.config.folder} was started with the reward {PROMPT_CHECK}, whose model cannot be loaded now: "
-            "connect to the Hub, and resume again"
+            "connect to the Hub and resume again, or to continue without the check, set "
+            "`evaluation.verify_rewards: false`"
         )
 
 
-def _started_with_check(run: Run) -> bool | None:
-    """Return whether the base model was evaluated with the prompt check, or None if it has no evaluation."""
+def _has_had_check(run: Run) -> bool | None:
+    """Return whether every evaluation has had the prompt check, or None if there is no evaluation."""
     reports = []
     with suppress(DataError):  # resuming repairs the file, or reports it
         reports = read_metrics(run.config.paths.metrics)
-    return PROMPT_CHECK in reports[0].evaluations[0].per_sample if reports else None
+    evaluations = [report.evaluations[0] for report in reports if report.evaluations]
+    # A check that can read none of the prompts has a meaning, but no scores.
+    return all(PROMPT_CHECK in (*each.per_sample, *each.meanings) for each in evaluations) if evaluations else None

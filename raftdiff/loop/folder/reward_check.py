@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from itertools import compress
 
 import torch
 
-from raftdiff.config.schema import RunConfig
+from raftdiff.config.schema import PROMPT_CHECK, RunConfig
 from raftdiff.core.class_reward import NO_CLASS, ClassReward, has_targets
 from raftdiff.core.errors import ChangedRunError
 from raftdiff.core.reward import Reward
@@ -92,6 +93,8 @@ def _compare_scores(
 ) -> Check | None:
     """Compare the reward's scores with the stored ones. Returns None if there are none."""
     scored = [sample for sample in samples if math.isfinite(stored.get(sample.id, math.nan))]
+    if reward.name == PROMPT_CHECK:  # up to 0.9.0, it also scored the prompts that it cannot read
+        scored = list(compress(scored, reward.can_read([sample.prompt for sample in scored])))
     if not scored:
         return None
     stored_N = torch.tensor([stored[sample.id] for sample in scored])

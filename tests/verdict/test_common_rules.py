@@ -133,7 +133,10 @@ def test_small_loss_is_a_trade_off(place):
 
 def test_summary_names_a_scale_without_a_clear_gain():
     verdict, _ = put(simulate(clip=noisy(0.0)), "second scale")
-    assert verdict.summary == "Use this LoRA: clip got better; at guidance scale 7.5, it has no clear gain."
+    assert verdict.summary == (
+        "Use this LoRA: clip got better; at guidance scale 7.5, it has no clear gain; its gain is not confirmed at "
+        "1024x768 pixels."
+    )
 
 
 def test_message_names_a_reward_that_cannot_judge_the_other_prompts():

@@ -783,7 +783,8 @@ def test_summary_reports_that_texts_vary_less():
 def test_summary_reports_where_images_vary_less(part, place):
     other = SimulatedRun().add(clip=0)
     other.add(other.draw_images(0.6), clip=2)
-    run = SimulatedRun(full_size={"height": 768, "width": 1024}).add(clip=0).add(clip=2)
+    full_size = {"height": 768, "width": 1024} if part == "full-size" else None
+    run = SimulatedRun(full_size=full_size).add(clip=0).add(clip=2)
     assert run.finish(part, other).verdict.summary == f"{UNCONFIRMED}: clip got better; {place}, images vary less."
 
 

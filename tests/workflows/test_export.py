@@ -445,9 +445,10 @@ def test_private_upload_to_public_repository_is_refused(run_folder, monkeypatch,
 
 
 def test_export_without_memory_to_verify_it_says_so(run_folder, tmp_path, monkeypatch):
-    monkeypatch.setattr("raftdiff.pipelines.lora.lora.Lora.check", Mock(side_effect=torch.OutOfMemoryError))
-    folder = export_lora(run_folder, dtype="fp16", output=tmp_path / "half")
-    file = export_lora(run_folder, format="kohya", output=tmp_path / "kohya.safetensors")
+    monkeypatch.setattr("diffusers.UNet2DConditionModel.get_time_embed", Mock(side_effect=torch.OutOfMemoryError))
+    model = read_run_config(run_folder).model.path  # so that nothing but the verification runs it
+    folder = export_lora(run_folder, dtype="fp16", output=tmp_path / "half", model=model)
+    file = export_lora(run_folder, format="kohya", output=tmp_path / "kohya.safetensors", model=model)
     assert "memory" in read_meta(folder)["unverified"]
     assert "memory" in read_header(file)["raftdiff.unverified"]
 

@@ -4,8 +4,8 @@ A LoRA adds few FLOPs, but peft reads and writes each layer's activations many m
 which autocast casts back, and then scales and adds the update in separate steps. The layers here add it in place.
 
 Without gradients, the LoRA can also be merged. Subtracting BA does not restore 16-bit weights, so `merge_once` works on
-a copy of them: 5 GB for SDXL. For a single pass, or without room for the copy, `merge_in_forward` computes W + BA anew
-in every call. That still pays, because a batch of images has far more activations than a layer has weights.
+a copy of them: 5 GB for SDXL. Without room for the copy, `merge_in_forward` computes W + BA anew in every call. That
+still pays, because a batch of images has far more activations than a layer has weights.
 """
 
 from __future__ import annotations

@@ -318,16 +318,14 @@ class Lora(Adapter):
         with ExitStack() as stack:
             if base_dtype != torch.float32 and self._is_zero():
                 stack.enter_context(self.disabled())
-            elif self.can_merge:
-                stack.enter_context(merge_temporarily(self.denoiser))
+            else:
+                stack.enter_context(self.merged())
             stack.enter_context(self.cast_for_sampling(base_dtype))
             yield
 
     def merged(self) -> AbstractContextManager[None]:
         """Merge the LoRA if possible. See `Adapter.merged`."""
-        return (
-            merge_temporarily(self.denoiser, single_pass=True) if self.can_merge and self.is_enabled else nullcontext()
-        )
+        return merge_temporarily(self.denoiser) if self.can_merge else nullcontext()
 
     def _is_zero(self) -> bool:
         """Return whether B is zero in all layers, as it is before the first update."""
@@ -606,15 +604,11 @@ def lora_enabled(modules: Sequence[torch.nn.Module], *, enabled: bool) -> Abstra
     return switch_layers(layers, enabled=enabled)
 
 
-def merge_temporarily(denoiser: torch.nn.Module, *, single_pass: bool = False) -> AbstractContextManager[None]:
+def merge_temporarily(denoiser: torch.nn.Module) -> AbstractContextManager[None]:
     """Return a context manager that merges the active LoRAs of a model, so that they add no compute.
 
     The base weights are not written. It does nothing for quantized or sharded weights, and for a DoRA or a LoRA with
     biases, which do more than add to the weights.
-
-    Args:
-        denoiser: the model that has the LoRAs.
-        single_pass: whether the model is called only once, for which a copy of 16-bit weights does not pay.
     """
     layers = [layer for _, layer in list_lora_layers(denoiser) if not layer.disable_adapters]
     if (
@@ -625,7 +619,7 @@ def merge_temporarily(denoiser: torch.nn.Module, *, single_pass: bool = False) -
         or is_sharded(denoiser)
     ):
         return nullcontext()
-    if denoiser.dtype == torch.float32 or (not single_pass and _can_copy_weights(denoiser, layers)):
+    if denoiser.dtype == torch.float32 or _can_copy_weights(denoiser, layers):
         return merge_once(layers)
     return merge_in_forward(denoiser)
 

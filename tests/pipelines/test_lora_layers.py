@@ -224,10 +224,8 @@ def test_sampling_merges_except_for_trajectories_and_doras(method, noise_level, 
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(
-    ("dtype", "merging_methods"), [("fp32", {"denoise", "predict", "per_sample_loss"}), ("bf16", {"denoise"})]
-)
-def test_predictions_without_gradients_merge_unless_rounding_spoils_their_differences(dtype, merging_methods):
+@pytest.mark.parametrize(("dtype", "merges"), [("fp32", True), ("bf16", False)])
+def test_predictions_without_gradients_merge_unless_rounding_spoils_their_differences(dtype, merges):
     policy = make_policy(dtype=dtype)
     perturb_adapter(policy)
     samples = policy.sample(PROMPTS[:1], SEEDS[:1])
@@ -239,7 +237,7 @@ def test_predictions_without_gradients_merge_unless_rounding_spoils_their_differ
         for method in ("denoise", "predict", "per_sample_loss"):
             calls.clear()
             getattr(policy, method)(samples, noise)
-            assert (not calls) == (method in merging_methods), method
+            assert (not calls) == merges, method
         merged = policy.denoise(samples, noise).prediction
         with policy.reference():
             base = policy.denoise(samples, noise).prediction

@@ -30,9 +30,10 @@ from raftdiff.reporting.tracking import build_tracker
 from raftdiff.reward_models.requirements import list_columns
 from raftdiff.runtime.checks import CheckLog
 from raftdiff.runtime.devices.batches import explain_out_of_memory
+from raftdiff.runtime.devices.gpu_memory import prevent_spilling
 from raftdiff.runtime.devices.memory import OffloadManager
 from raftdiff.runtime.devices.precision import DTYPES
-from raftdiff.runtime.devices.torch_state import default_torch_state
+from raftdiff.runtime.devices.torch_state import default_torch_state, use_fast_kernels
 from raftdiff.runtime.network.hub_kernels import block_hub_kernels
 from raftdiff.runtime.processes.distributed import check_shared_folder, detect_lost_peers
 from raftdiff.runtime.processes.sharding import shard_model, should_shard
@@ -134,6 +135,7 @@ def build(
         config, algorithm, prompts, held_out, reward_objects, allow_code=allow_code
     )
     device = resolve_device(config, accelerator, None if sharded else pipeline)
+    prevent_spilling(device)
     config = resolve_dtypes(config, device, pipeline=pipeline, reward_objects=reward_objects, allow_code=allow_code)
     uses_fp16 = "fp16" in (config.model.dtype, config.training.precision)
     if uses_fp16 and config.model.modality == "image" and (signature := inspect_pipeline(config.model, pipeline)):
@@ -266,10 +268,7 @@ def _configure_backends(config: RunConfig, device: torch.device, display: Displa
         gpu_name = torch.cuda.get_device_name(device)
         weight_format = config.model.quantization or config.model.dtype
         display.log(f"on {gpu_name}: weights in {weight_format}, training in {config.training.precision}")
-        torch.set_float32_matmul_precision("high")  # TF32 for what stays in fp32
-        # cuDNN benchmarks its convolution algorithms once for each input size, which pays off if sizes repeat.
-        has_buckets = config.data.aspect_ratio_buckets is not False if config.data else config.references is not None
-        torch.backends.cudnn.benchmark = not has_buckets
+    use_fast_kernels(config, device)
 
 
 def _log_inputs(
@@ -479,6 +478,7 @@ def load_model(model: ModelConfig, device: str = "cpu") -> Any:
     Raises:
         WeightsError: the model is missing, incomplete, or not in safetensors.
     """
+    prevent_spilling(torch.device(device))
     return POLICIES.load(model.modality).load(model, device)
 
 

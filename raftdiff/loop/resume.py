@@ -32,6 +32,8 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward_history import RewardHistory
 from raftdiff.core.types import StageCost
 from raftdiff.runtime.checks import read_checks
+from raftdiff.runtime.devices.gpu_memory import prevent_spilling
+from raftdiff.runtime.devices.torch_state import use_fast_kernels
 from raftdiff.runtime.processes.distributed import broadcast, check_shared_folder
 from raftdiff.runtime.processes.interrupts import Interrupted
 from raftdiff.stages.context import Context, Display
@@ -102,6 +104,9 @@ def start_or_resume(run: Run, context: Context, *, resume: bool) -> int:
             models and rewards can resume.
         RaftdiffError: the trial step failed, see `run_trial_step`.
     """
+    prevent_spilling(run.policy.device)  # `build` has restored torch's flags
+    if not run.has_user_objects:
+        use_fast_kernels(run.config, run.policy.device)
     folder = context.folder
     _check_folder(run, context, resume=resume)
     _warn_if_baseline_is_lost(run)

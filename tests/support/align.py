@@ -68,6 +68,7 @@ def describe_torch() -> dict[str, object]:
         "autocast cache": torch.is_autocast_cache_enabled(),
         "defaults": (torch.get_default_dtype(), torch.get_default_device()),
         "kernels": (torch.backends.cuda.matmul.fp32_precision, torch.backends.cudnn.benchmark),
+        "cudnn attention": torch.backends.cuda.cudnn_sdp_enabled(),
         "recompile limit": torch._dynamo.config.recompile_limit,
         "generator": hash(torch.get_rng_state().numpy().tobytes()),
     }

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import TypeVar
 
 import torch
-from accelerate.utils.memory import clear_device_cache, should_reduce_batch_size
+from accelerate.utils.memory import clear_device_cache
 
 from raftdiff.core.errors import DeviceMemoryError, truncate
 
@@ -20,7 +20,14 @@ logger = logging.getLogger(__name__)
 Item = TypeVar("Item")
 Row = TypeVar("Row")
 
-ALLOCATION_FAILED = re.compile("_ALLOC(ATION)?_FAILED")  # in errors of cuBLAS, cuDNN, cuSOLVER, cuSPARSE and cuFFT
+OUT_OF_MEMORY_MESSAGES = (
+    "out of memory",  # CUDA's runtime and driver, Triton, NCCL, ROCm and Apple's GPUs
+    "OUT_OF_(DEVICE_|HOST_)?MEMORY|ErrorMemoryAllocation",  # the names of their error codes, and Intel's
+    "_ALLOC(ATION)?_FAILED",  # cuBLAS, cuDNN, cuSOLVER, cuSPARSE and cuFFT
+    "Unable to find a valid cuDNN algorithm",  # none has room for its workspace
+    "Invalid buffer size",  # a tensor is too large for an Apple GPU
+    "DefaultCPUAllocator: (can't allocate|not enough) memory|bad_alloc",  # the host
+)
 
 
 class AdaptiveBatcher:
@@ -110,11 +117,10 @@ def is_out_of_memory(error: Exception) -> bool:
     Returns:
         True for out-of-memory errors, including those of CUDA libraries that could not allocate their workspace.
     """
-    # torch raises a plain RuntimeError for the CPU allocator and for CUDA libraries, so only the message identifies
-    # these. accelerate's `should_reduce_batch_size` reads the message too.
-    if isinstance(error, torch.OutOfMemoryError | DeviceMemoryError) or should_reduce_batch_size(error):
+    if isinstance(error, torch.OutOfMemoryError | DeviceMemoryError):
         return True
-    return isinstance(error, RuntimeError) and bool(ALLOCATION_FAILED.search(str(error)))
+    # Outside of its GPU allocator, torch raises a plain RuntimeError, so only the message identifies these.
+    return isinstance(error, RuntimeError) and bool(re.search("|".join(OUT_OF_MEMORY_MESSAGES), str(error)))
 
 
 def halve_batch_size(tried: int, description: str, remedy: str, *, fixed: bool = False) -> int:

@@ -4,10 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
 
 import torch
 
+from raftdiff.config.schema import RunConfig
+
+from .gpu_memory import spills_into_ram
+
 AUTOCAST_DEVICE_TYPES = ("cpu", "cuda", "mps", "xpu")
+
+_callers_cudnn_attention: ContextVar[bool | None] = ContextVar("callers_cudnn_attention", default=None)
+"""Whether the caller allows cuDNN's attention. None outside of `default_torch_state`."""
 
 
 @contextmanager
@@ -15,8 +23,8 @@ def default_torch_state() -> Iterator[None]:
     """Context manager that resets the torch settings that change what is computed, and restores them on exit.
 
     These are grad mode, inference mode, anomaly detection, autocast, and the default dtype and device. The global
-    random number generators are restored too. Settings that only choose between kernels stay as the caller set them:
-    TF32, cuDNN's flags, attention kernels, deterministic algorithms and the number of threads.
+    random number generators are restored too. Settings that only choose between kernels start as the caller set them,
+    except for cuDNN's attention (see `set_cudnn_attention`). The outermost of these contexts restores them.
     """
     gpus = range(torch.cuda.device_count()) if torch.cuda.is_initialized() else ()
     with ExitStack() as stack:
@@ -25,12 +33,65 @@ def default_torch_state() -> Iterator[None]:
         stack.enter_context(torch.enable_grad())
         stack.enter_context(torch.autograd.set_detect_anomaly(False))  # fp16 gradients overflow by design
         stack.enter_context(_disable_autocast())
+        if _callers_cudnn_attention.get() is None:
+            stack.enter_context(_restore_gpu_flags())
+            set_cudnn_attention(False)
 
         stack.callback(torch.set_default_dtype, torch.get_default_dtype())
         torch.set_default_dtype(torch.float32)
         if torch.get_default_device().type != "cpu":  # only then, because this context slows down every operator
             stack.enter_context(torch.device("cpu"))
         yield
+
+
+def use_fast_kernels(config: RunConfig, device: torch.device) -> None:
+    """On an NVIDIA GPU, turn on TF32 and cuDNN's benchmarking, until `default_torch_state` exits."""
+    if device.type != "cuda":
+        return
+    torch.backends.cuda.matmul.allow_tf32 = True  # for what stays in fp32
+    # cuDNN benchmarks its convolution algorithms once for each input size, which pays off if sizes repeat.
+    has_buckets = config.data.aspect_ratio_buckets is not False if config.data else config.references is not None
+    torch.backends.cudnn.benchmark = not has_buckets and not torch.are_deterministic_algorithms_enabled()
+
+
+def set_cudnn_attention(enabled: bool) -> None:
+    """Within `default_torch_state`, which turns it off, switch cuDNN's attention, unless the caller has disabled it.
+
+    It is the fastest from the H100 on, but only fit for sampling images. Its backward pass can give NaN or wrong
+    gradients (github.com/pytorch/pytorch/issues/196678), and it builds a plan for each new length of a text.
+    """
+    if _callers_cudnn_attention.get():
+        torch.backends.cuda.enable_cudnn_sdp(enabled)
+
+
+@contextmanager
+def _restore_gpu_flags() -> Iterator[None]:
+    """Undo `use_fast_kernels`, `set_cudnn_attention` and `prevent_spilling` on exit."""
+    matmul = torch.backends.cuda.matmul
+    precision = matmul.fp32_precision
+    benchmark = torch.backends.cudnn.benchmark
+    has_cudnn_attention = torch.backends.cuda.cudnn_sdp_enabled()
+    fractions = _get_memory_fractions()
+    token = _callers_cudnn_attention.set(has_cudnn_attention)
+    try:
+        yield
+    finally:
+        _callers_cudnn_attention.reset(token)
+        if matmul.fp32_precision != precision:
+            matmul.allow_tf32 = precision == "tf32"  # torch has two settings for this, and raises if they disagree
+            matmul.fp32_precision = precision
+        torch.backends.cudnn.benchmark = benchmark
+        torch.backends.cuda.enable_cudnn_sdp(has_cudnn_attention)
+        for index in _get_memory_fractions():
+            torch.cuda.set_per_process_memory_fraction(fractions.get(index, 1.0), index)
+
+
+def _get_memory_fractions() -> dict[int, float]:
+    """Return the limit of each GPU that `prevent_spilling` may have limited, by its index."""
+    if not (torch.cuda.is_initialized() and spills_into_ram()):
+        return {}
+    fractions = {index: torch.cuda.get_per_process_memory_fraction(index) for index in range(torch.cuda.device_count())}
+    return {index: fraction for index, fraction in fractions.items() if fraction < 1}
 
 
 @contextmanager

@@ -144,7 +144,14 @@ def test_oom_frees_tensors_before_retry():
         "CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`",
         "cuDNN error: CUDNN_STATUS_ALLOC_FAILED",
         "cuDNN error: CUDNN_STATUS_INTERNAL_ERROR_DEVICE_ALLOCATION_FAILED",
-        "cuDNN error: CUDNN_STATUS_NOT_SUPPORTED. This error may appear if you passed in a non-contiguous input.",
+        "Unable to find a valid cuDNN algorithm to run convolution",
+        "CUDA error: out of memory\nCUDA kernel errors might be asynchronously reported at some other API call",
+        "CUDA driver error: out of memory",
+        "Triton Error [CUDA]: out of memory",
+        "cuLaunchKernel failed with CUDA_ERROR_OUT_OF_MEMORY",
+        "MPS backend out of memory (MPS allocated: 17.2 GB)",
+        "Native API failed. Native API returns: 39 (UR_RESULT_ERROR_OUT_OF_DEVICE_MEMORY)",
+        "[enforce fail at alloc_cpu.cpp:114] data. DefaultCPUAllocator: not enough memory: you tried to allocate",
         "[enforce fail at alloc_cpu.cpp:127] . DefaultCPUAllocator: can't allocate memory: you tried to allocate",
     ],
 )
@@ -158,6 +165,23 @@ def test_cuda_library_allocation_failure_is_oom(message: str):
         return [0]
 
     assert make_batcher(2).run(2, call) == [0, 0] and calls == [2, 1, 1]
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        "cuDNN error: CUDNN_STATUS_NOT_SUPPORTED. This error may appear if you passed in a non-contiguous input.",
+        "CUDA error: an illegal memory access was encountered",
+        "out of resource: shared memory, Required: 131072, Hardware limit: 101376",
+    ],
+)
+def test_other_gpu_errors_are_raised(message: str):
+    def call(rows: slice) -> list[int]:
+        raise RuntimeError(message)
+
+    with pytest.raises(RuntimeError) as raised:
+        make_batcher(2).run(2, call)
+    assert str(raised.value) == message
 
 
 def test_other_device_errors_are_not_oom():

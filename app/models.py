@@ -40,6 +40,7 @@ from raftdiff.pipelines.pipeline_utils import get_denoiser
 from raftdiff.reporting.usage import get_public_name
 from raftdiff.reward_models.outputs import to_pil
 from raftdiff.reward_models.scoring import score_in_batches
+from raftdiff.runtime.devices.gpu_memory import prevent_spilling
 from raftdiff.runtime.devices.memory import list_modules
 from raftdiff.workflows.runs import find_enclosing_run, resolve_run_config
 from raftdiff.workflows.saved_run import SavedRun
@@ -139,6 +140,7 @@ class ModelManager:
         device_queue: DeviceQueue | None = None,
     ):
         self.model = model
+        prevent_spilling(torch.device(device))
         self.pipeline = add_prompt_interface(load_pipeline(model, device) if pipeline is None else pipeline)
         check_pipeline(self.pipeline)
         configure_pipeline(self.pipeline, model)

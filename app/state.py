@@ -21,6 +21,7 @@ from raftdiff.loop.evaluation.references import restore_baseline
 from raftdiff.pipelines.diffusion.label_pipelines import is_unconditional
 from raftdiff.pipelines.diffusion.loading import get_pipeline_class
 from raftdiff.pipelines.lora.files import find_lora_file, name_lora
+from raftdiff.planning.planner import quantize_if_needed
 from raftdiff.workflows.runs import find_enclosing_run, identify_lora
 from raftdiff.workflows.saved_run import SavedRun, open_run
 
@@ -177,9 +178,9 @@ def _choose_model(path: str | None, runs: Sequence[RunFolder]) -> ModelConfig:
                 return saved.config.model
     path = path or DEFAULT_MODEL
     for name in list_presets():
-        model = load_preset(name).model
-        if model.modality == "image" and model.path == path:
-            return model
+        preset = load_preset(name)
+        if preset.model.modality == "image" and preset.model.path == path:
+            return quantize_if_needed(preset)
     return ModelConfig(path=path)
 
 

@@ -22,6 +22,7 @@ from raftdiff.pipelines.pipeline_utils import get_model_index_entries, read_mode
 from raftdiff.runtime.devices.memory import list_modules
 from raftdiff.runtime.devices.precision import DTYPES, resolve_dtype
 
+UNQUANTIZED = (None, "none")
 MIN_COMPILED_FP8_CAPABILITY = (8, 9)  # the lowest compute capability at which Triton kernels can read fp8
 INFERENCE_ONLY_METHODS = ("comfy", "bfl")
 """The quantizers of diffusers whose fp8 and fp4 layers also quantize their inputs, which cuts the gradient."""
@@ -34,7 +35,7 @@ def check_quantization(model: ModelConfig, device: torch.device | str) -> None:
         ConfigError: the device does not support the quantization.
         MissingExtraError: the quantization library is not installed.
     """
-    if model.quantization is None:
+    if model.quantization in UNQUANTIZED:
         return
     device = torch.device(device)
     setting = f"model.quantization: {model.quantization}"
@@ -73,7 +74,7 @@ def build_quantization_config(model: ModelConfig, device: str, library: ModuleTy
     Returns:
         The library's `BitsAndBytesConfig` or `TorchAoConfig`, or None without `model.quantization`.
     """
-    if model.quantization is None:
+    if model.quantization in UNQUANTIZED:
         return None
     if model.quantization == "nf4":
         return library.BitsAndBytesConfig(
@@ -97,7 +98,7 @@ def build_pipeline_quantization(model: ModelConfig, path: str, device: str) -> A
     Returns:
         A `PipelineQuantizationConfig`, or None without `model.quantization`.
     """
-    if model.quantization is None:
+    if model.quantization in UNQUANTIZED:
         return None
     model_index = read_model_index(path, model.revision)
     denoisers = [name for name in ("unet", "transformer") if name in model_index]

@@ -2,7 +2,6 @@ from .algorithms.dpo import Dpo as Dpo
 from .algorithms.raft import Raft as Raft
 from .api import align as align
 from .assembly.best_of_n import best_of as best_of
-from .assembly.build import build as build
 from .config.comparison import CompareConfig as CompareConfig
 from .config.loading import load_config as load_config
 from .config.loading import load_saved_config as load_saved_config
@@ -53,6 +52,7 @@ from .loop.rounds import run_rounds as run_rounds
 from .loop.run import Run as Run
 from .pipelines.diffusion.policy import DiffusionPolicy as DiffusionPolicy
 from .pipelines.lora.apply import load_lora as load_lora
+from .planning.build import build as build
 from .planning.plan import Plan as Plan
 from .planning.planner import plan_run as plan_run
 from .reporting.display import create_display as create_display

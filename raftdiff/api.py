@@ -11,7 +11,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
-from raftdiff.assembly.build import build
 from raftdiff.assembly.prompts import inspect_pipeline
 from raftdiff.assembly.resumed_config import prepare_resume
 from raftdiff.assembly.rewards import assign_reward_names, list_weighted_rewards
@@ -27,7 +26,7 @@ from raftdiff.loop.folder.migration import check_resumable
 from raftdiff.loop.folder.new_run_advice import explain_fixed_settings
 from raftdiff.loop.resume import discard_run
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.planning.memory import fit_memory
+from raftdiff.planning.build import build
 from raftdiff.reporting.display import create_display
 from raftdiff.reporting.result import Result
 from raftdiff.runtime.devices.precision import DTYPES
@@ -187,8 +186,6 @@ def align(
         if pipeline is not None and remove_policy_lora(pipeline):
             logger.info("removed the LoRA of an earlier run from the pipeline: each run starts from the base model")
         run = build(config, pipeline=pipeline, rewards=reward_objects, allow_code=allow_code, display=display)
-        if name_or_path:  # the estimate reads the model's configuration from there
-            run = fit_memory(run)
         if overwrite and run.accelerator.is_main_process:
             discard_run(config.folder)
         run.accelerator.wait_for_everyone()  # all processes must choose the name before one creates the folder

@@ -17,11 +17,14 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.pipeline_utils import get_denoiser, get_offload_device
 from raftdiff.pipelines.quantization import get_quantized_format
 from raftdiff.runtime import _compat
+from raftdiff.runtime.devices.gpu_memory import get_available_memory
 from raftdiff.runtime.devices.mapped_tensors import has_quantized_weights, map_weights
 from raftdiff.runtime.devices.memory import list_modules, list_text_encoders
 
 logger = logging.getLogger(__name__)
 
+LARGE_DENOISER_PARAMETERS = 1e9  # between those of SD 1.5 and SDXL
+MAX_RESIDENT_FRACTION = 0.7  # of the free GPU memory, for weights. The rest is for sampling
 MIN_TILE_SIZE = 512  # pixels; up to this size, decoding the whole image takes little memory
 # The attributes in which the VAEs of diffusers keep the size and stride of their tiles. They vary between families.
 TILE_ATTRIBUTE = re.compile(r"tile_(sample|latent)_(min|stride)_(size|height|width)$")
@@ -31,7 +34,7 @@ def configure_memory(
     pipeline: DiffusionPipeline, model: ModelConfig, device: torch.device, sizes: Sequence[ImageSize]
 ) -> None:
     """Apply all memory settings to a pipeline, in place. See `configure_pipeline`."""
-    enable_memory_savers(pipeline, model)
+    _enable_memory_savers(pipeline, model)
     vae = getattr(pipeline, "vae", None)
     if model.vae_tiling:
         _enable_feature(vae, "enable_tiling", "vae_tiling")
@@ -45,12 +48,19 @@ def configure_memory(
         offload_components(pipeline, device)
 
 
-def enable_memory_savers(pipeline: DiffusionPipeline, model: ModelConfig) -> None:
-    """Turn on `model.vae_slicing` and `model.gradient_checkpointing`, if they are set. The LoRA may be attached."""
-    if model.vae_slicing:
-        _enable_feature(getattr(pipeline, "vae", None), "enable_slicing", "vae_slicing")
-    if model.gradient_checkpointing:
-        _enable_feature(get_denoiser(pipeline), "enable_gradient_checkpointing", "gradient_checkpointing")
+def _enable_memory_savers(pipeline: DiffusionPipeline, model: ModelConfig) -> None:
+    """Apply `model.vae_slicing` and `model.gradient_checkpointing`. Without a plan, large models get both."""
+    denoiser = get_denoiser(pipeline)
+    vae = getattr(pipeline, "vae", None)
+    is_large = sum(weight.numel() for weight in denoiser.parameters()) > LARGE_DENOISER_PARAMETERS
+    slices = is_large and hasattr(vae, "use_slicing") if model.vae_slicing is None else model.vae_slicing
+    checkpoints = model.gradient_checkpointing
+    if checkpoints is None:
+        checkpoints = is_large and _compat.supports_gradient_checkpointing(denoiser)
+    if slices:
+        _enable_feature(vae, "enable_slicing", "vae_slicing")
+    if checkpoints:
+        _enable_feature(denoiser, "enable_gradient_checkpointing", "gradient_checkpointing")
 
 
 def _enable_feature(component: ModelMixin | None, method: str, setting: str) -> None:
@@ -91,6 +101,12 @@ def _warn_if_tiled(
             longest_side,
             tile_size,
         )
+
+
+def fits_on_device(pipeline: DiffusionPipeline, device: torch.device) -> bool:
+    """Return False if a pipeline on the CPU would leave too little memory to sample on an NVIDIA GPU."""
+    weight_bytes = sum(weight.nbytes for component in list_modules(pipeline) for weight in component.parameters())
+    return device.type != "cuda" or weight_bytes <= MAX_RESIDENT_FRACTION * get_available_memory(device)
 
 
 def offload_components(pipeline: DiffusionPipeline, device: torch.device) -> None:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -9,9 +12,12 @@ from diffusers import DiffusionPipeline, ModelMixin
 
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.pipelines.pipeline_utils import get_denoiser, raise_recompile_limit
+from raftdiff.pipelines.pipeline_utils import RECOMPILE_LIMIT, get_denoiser, raise_recompile_limit
 from raftdiff.runtime import _compat
+from raftdiff.runtime.devices.batches import is_out_of_memory
 from raftdiff.runtime.devices.torch_state import set_cudnn_attention
+
+logger = logging.getLogger(__name__)
 
 
 def optimize_pipeline(pipeline: DiffusionPipeline, model: ModelConfig) -> None:
@@ -71,7 +77,7 @@ def to_channels_last(module: torch.nn.Module) -> None:
 
 
 def compile_denoiser(denoiser: ModelMixin, **options: Any) -> None:
-    """Compile a denoiser in place, so that the names of its parameters do not change.
+    """Compile a denoiser's blocks in place, so that the names of its parameters do not change.
 
     Args:
         denoiser: the UNet or transformer. Attach a LoRA first, because that replaces layers.
@@ -85,15 +91,57 @@ def compile_denoiser(denoiser: ModelMixin, **options: Any) -> None:
         probe = torch.compile(lambda x: x.sin() + 1, **options)
         probe(torch.zeros(2, device=denoiser.device))
     except Exception as error:  # the stages of the compiler raise different types
-        first_paragraph = str(error).split("\n\n")[0]
-        reason = " ".join(first_paragraph.split())[:200]
+        reason = _summarize(error)
         raise ConfigError(
             f"model.compile: torch.compile does not work here ({reason}); install Triton for a GPU or a C++ compiler "
             "for the CPU, or set model.compile to false"
         ) from error
     # UNets have blocks of several widths, and each is compiled for sampling, training, the reference and batch sizes.
     raise_recompile_limit()
-    if _compat.has_repeated_blocks(denoiser):  # SD, SDXL, FLUX, Qwen-Image and others, but not SD3
-        denoiser.compile_repeated_blocks(**options)
-    else:
-        denoiser.compile(**options)
+    for block in _list_blocks(denoiser) or [denoiser]:
+        block.compile(**options)
+
+
+def compile_sampling(denoiser: ModelMixin, batch_size: int) -> None:
+    """Compile a denoiser's blocks for full batches of sampling only, or leave them as they are if that fails.
+
+    These passes are most of a run, and need few graphs. Training and smaller batches would each need their own.
+    """
+    compiler = _SamplingCompiler(batch_size)
+    for block in _list_blocks(denoiser):
+        eager = _compat.get_eager_call(block)
+        _compat.set_compiled_call(block, partial(compiler.call, eager, torch.compile(eager)))
+
+
+class _SamplingCompiler:
+    """Decides for each call of a block whether its compiled form runs."""
+
+    def __init__(self, batch_size: int):
+        self._min_rows = batch_size
+        self._has_failed = False
+
+    def call(self, eager: Callable[..., Any], compiled: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        hidden_states = next(value for value in (*args, *kwargs.values()) if isinstance(value, torch.Tensor))
+        if self._has_failed or len(hidden_states) < self._min_rows or not _is_sampling(hidden_states.device.type):
+            return eager(*args, **kwargs)
+        self._min_rows = len(hidden_states)  # guidance doubles the rows of a full batch
+        try:
+            with _compat.get_dynamo_config().patch(recompile_limit=RECOMPILE_LIMIT):
+                return compiled(*args, **kwargs)
+        except Exception as error:  # the stages of the compiler raise different types
+            if is_out_of_memory(error):
+                raise
+            self._has_failed = True
+            logger.warning("sampling is not compiled, because torch.compile failed (%s)", _summarize(error))
+        return eager(*args, **kwargs)
+
+
+def _list_blocks(denoiser: ModelMixin) -> list[torch.nn.Module]:
+    """List the blocks that a denoiser repeats. Equal ones share their compiled code."""
+    class_names = _compat.get_repeated_blocks(denoiser) or _compat.get_no_split_modules(denoiser)
+    return [module for module in denoiser.modules() if type(module).__name__ in class_names]
+
+
+def _summarize(error: Exception) -> str:
+    first_paragraph = str(error).split("\n\n")[0]
+    return " ".join(first_paragraph.split())[:200]

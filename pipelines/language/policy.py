@@ -134,7 +134,7 @@ class LanguagePolicy(PipelinePolicy, TextPolicy):
     ) -> Self:
         """Wrap a language model with the settings of a run. See `LanguageSampler.from_config`."""
         sampling = prepare_model(config, language_model, device)
-        checkpointing = config.model.gradient_checkpointing
+        checkpointing = bool(config.model.gradient_checkpointing)
         return cls(language_model, config.adapter, gradient_checkpointing=checkpointing, **sampling, **options)
 
     # -- sampling -------------------------------------------------------------------------------------------------

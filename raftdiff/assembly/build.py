@@ -13,7 +13,7 @@ import torch
 from accelerate import Accelerator
 
 from raftdiff.algorithms.sft import Sft
-from raftdiff.config.open_settings import fill_open_settings
+from raftdiff.config.open_settings import fill_open_settings, replace_settings
 from raftdiff.config.recipes import DISTILLED_TARGET_DRIFT, fill_rounds
 from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
@@ -42,9 +42,11 @@ from raftdiff.storage.cache import Cache
 
 from .checks import InputCounts, check_reward_coverage, check_run
 from .devices import (
+    GpuChoices,
     build_accelerator,
     build_offloading,
     can_offload,
+    list_settings_to_choose,
     move_pipeline_to_device,
     offload_samplers,
     onload_for_reward_gradients,
@@ -89,27 +91,9 @@ def build(
     trains: bool = True,
     display: Display | None = None,
     before_loading: Callable[[RunConfig, Algorithm, InputCounts], None] = lambda config, algorithm, counts: None,
+    fit: Callable[..., GpuChoices] | None = None,
 ) -> Run:
-    """Build everything that a run needs. Cheap checks come first, before any weights are loaded.
-
-    Args:
-        config: the settings of the run.
-        pipeline: a loaded pipeline to align instead of `config.model.path`.
-        rewards: Reward objects or functions by name, used instead of registered ones.
-        allow_code: whether names like `module:Class` may be imported.
-        trains: False for a run that is only evaluated, which needs no training prompts and no training adapter.
-        display: receives progress and messages. By default, messages go to the log.
-        before_loading: called with the resolved settings after prompts and data are checked, and before the model is
-            loaded. Its exceptions propagate.
-
-    Returns:
-        The run, to pass to `run_rounds`. Its `config` has the resolved settings, with dtypes in place of `auto`.
-
-    Raises:
-        ConfigError: a setting is invalid, or incompatible with the model, the algorithm or the device.
-        DataError: the prompts or the data cannot be used.
-        WeightsError: a model cannot be loaded.
-    """
+    """Build a run. This is `raftdiff.build`, which describes the arguments, and passes `fit_to_gpu` as `fit`."""
     start_time = time.monotonic()
     reward_objects = {name: as_reward(reward) for name, reward in (rewards or {}).items()}
     is_user_pipeline = pipeline is not None
@@ -141,7 +125,7 @@ def build(
     if uses_fp16 and config.model.modality == "image" and (signature := inspect_pipeline(config.model, pipeline)):
         check_fp16_supported(signature.name)
     if not is_user_pipeline:
-        _configure_backends(config, device, display)
+        _configure_backends(config, device)
     data_summary = None
     if user_data := resolve_data(config, algorithm):
         data_summary = find_user_data(user_data, config.model.modality, accelerator, pairs=algorithm.pairs)
@@ -158,7 +142,16 @@ def build(
             "they get no trigger, and are half of each epoch"
         )
     check = choose_prompt_check(config, held_out, pipeline)
-    before_loading(config, algorithm, InputCounts(len(prompts), len(held_out), num_examples, len(other_prompts), check))
+    counts = InputCounts(len(prompts), len(held_out), num_examples, len(other_prompts), check)
+    choices = GpuChoices()
+    if fit and device.type == "cuda" and not sharded:
+        keys = list_settings_to_choose(given_config, is_user_pipeline=is_user_pipeline, trains=trains)
+        choices = fit(config, algorithm, counts, keys, device=device, accelerator=accelerator, pipeline=pipeline)
+        config = replace_settings(config, choices.settings)
+    if config.model.quantization in ("int8", "fp8"):  # which save no memory without it
+        config = fill_open_settings(config, {"model.gradient_checkpointing": True})
+    before_loading(config, algorithm, counts)
+    _log_gpu(config, device, choices, display)
     _log_inputs(config, algorithm, prompts, held_out, user_data, display)
     for line in coverage:
         display.log(line)
@@ -183,6 +176,10 @@ def build(
     checks = CheckLog()
     with checks.activate(strict=config.strict_checks):
         policy = build_policy(config, pipeline, device=device, value_head=algorithm.value_head, check_base=check_base)
+    if choices.compiles_sampling and trains:
+        from raftdiff.pipelines.diffusion.optimization import compile_sampling
+
+        compile_sampling(policy.denoiser, config.sampling.batch_size)
     teacher = _build_teacher(config, policy, prompts, load_device="cpu" if sharded else str(device), device=device)
     policy.check_run(algorithm, teacher)
     if teacher is None:
@@ -258,17 +255,22 @@ def build(
     )
 
 
-def _configure_backends(config: RunConfig, device: torch.device, display: Display) -> None:
+def _configure_backends(config: RunConfig, device: torch.device) -> None:
     """Prepare the attention backend and set torch's global CUDA flags, for a model that raftdiff loads."""
     if config.model.modality == "image":
         from raftdiff.pipelines.diffusion.attention import prepare_attention
 
         prepare_attention(config.model.attention, device, DTYPES[config.model.dtype])
+    use_fast_kernels(config, device)
+
+
+def _log_gpu(config: RunConfig, device: torch.device, choices: GpuChoices, display: Display) -> None:
     if device.type == "cuda":
         gpu_name = torch.cuda.get_device_name(device)
         weight_format = config.model.quantization or config.model.dtype
         display.log(f"on {gpu_name}: weights in {weight_format}, training in {config.training.precision}")
-    use_fast_kernels(config, device)
+    if description := str(choices):
+        display.log(description)
 
 
 def _log_inputs(

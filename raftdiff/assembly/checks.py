@@ -260,7 +260,7 @@ def _check_quantization(config: RunConfig, pipeline: object, *, sharded: bool) -
         is_quantized = quantization or (denoiser is not None and get_quantized_format(denoiser))
         if is_quantized:
             raise ConfigError("quantized weights cannot be sharded: launch without --use_fsdp")
-    if quantization in ("int8", "fp8") and not config.model.gradient_checkpointing:
+    if quantization in ("int8", "fp8") and config.model.gradient_checkpointing is False:
         raise ConfigError(
             f"model.quantization: {quantization} saves memory only with model.gradient_checkpointing: true, because "
             "the backward pass needs all weights in 16 bits otherwise"

@@ -5,7 +5,8 @@ from __future__ import annotations
 import inspect
 import logging
 import os
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import TYPE_CHECKING, get_args
 
@@ -14,6 +15,7 @@ from accelerate import Accelerator
 from accelerate.utils import InitProcessGroupKwargs, get_int_from_env, parse_flag_from_env
 
 from raftdiff.config.loading import load_saved_config
+from raftdiff.config.open_settings import fill_open_settings, list_open_gpu_settings
 from raftdiff.config.schema import AutoDtype, Dtype, ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError, UnsupportedDeviceError
 from raftdiff.core.policy import Sampler
@@ -21,6 +23,7 @@ from raftdiff.core.registry import REWARDS
 from raftdiff.core.reward import Reward
 from raftdiff.loop.folder.new_run_advice import advise_run_for_this_machine
 from raftdiff.runtime import _compat
+from raftdiff.runtime.devices.gpu_memory import get_available_memory
 from raftdiff.runtime.devices.precision import DTYPES, cpu_has_bf16, resolve_dtype
 
 if TYPE_CHECKING:  # it imports torch's compiler, which takes seconds and which `raftdiff plan` does not need
@@ -29,7 +32,23 @@ if TYPE_CHECKING:  # it imports torch's compiler, which takes seconds and which 
 logger = logging.getLogger(__name__)
 
 WORLD_SIZE_VARIABLES = ("WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE")  # torchrun, MPI
-AUTO_OFFLOAD_FRACTION = 1 / 4  # `offload: auto` offloads if the weights exceed this fraction of GPU memory
+AUTO_OFFLOAD_FRACTION = 1 / 4  # of the free GPU memory, above which weights are offloaded if there is no estimate
+
+
+@dataclass(frozen=True, kw_only=True)
+class GpuChoices:
+    """What a run has chosen for its GPU."""
+
+    settings: Mapping[str, object] = field(default_factory=dict)
+    """Values of `GPU_SETTINGS`, by dotted key."""
+    compiles_sampling: bool = False
+
+    def __str__(self) -> str:
+        """Describe the choices in one line, which is empty if there are none."""
+        items = [f"{key} {str(value).lower()}" for key, value in self.settings.items()]
+        if self.compiles_sampling:
+            items.append("compiled sampling")
+        return f"chosen for this GPU: {', '.join(items)}" if items else ""
 
 
 def build_accelerator(config: RunConfig) -> Accelerator:
@@ -175,7 +194,7 @@ def resolve_dtypes(
 ) -> RunConfig:
     """Replace `auto` dtypes with those that are fast on the device, and choose the dtypes of reward models.
 
-    A resumed run keeps the dtypes in its config.yaml, even on another device.
+    A resumed run keeps the dtypes and the quantization in its config.yaml, even on another device.
 
     Args:
         config: the settings of the run.
@@ -185,7 +204,7 @@ def resolve_dtypes(
         allow_code: whether names like `module:Class` may be imported.
 
     Returns:
-        The updated settings, or `config` itself if neither `model.dtype` nor `training.precision` is `auto`.
+        The updated settings. Rewards stay as they are if neither `model.dtype` nor `training.precision` is `auto`.
 
     Raises:
         ConfigError: `model.dtype` is set, and the pipeline has another dtype.
@@ -193,9 +212,12 @@ def resolve_dtypes(
     model_dtype = config.model.dtype
     if pipeline is not None:
         model_dtype = _get_pipeline_dtype(pipeline, model_dtype)
+    saved = _load_existing_config(config)
+    if pipeline is None and saved and saved.model.quantization and _has_same_model(saved, config):
+        kept = {"model.quantization": saved.model.quantization, "model.offload": saved.model.offload}
+        config = fill_open_settings(config, kept)
     if "auto" not in (config.model.dtype, config.training.precision):
         return config
-    saved = _load_existing_config(config)
 
     def with_dtype(reward: RewardConfig) -> RewardConfig:
         if reward.name in reward_objects or "dtype" in reward.options:
@@ -266,6 +288,31 @@ def _load_existing_config(config: RunConfig) -> RunConfig | None:
         return None
 
 
+def _has_same_model(saved: RunConfig, config: RunConfig) -> bool:
+    return saved.model.path == config.model.path and saved.adapter.method == config.adapter.method
+
+
+def list_settings_to_choose(config: RunConfig, *, is_user_pipeline: bool, trains: bool) -> set[str]:
+    """Return the `GPU_SETTINGS` that the given settings of a run leave open, and that it is free to choose."""
+    keys = list_open_gpu_settings(config)
+    saved = _load_existing_config(config)
+    if saved and _has_same_model(saved, config):  # its gains are measured against the base model as it was loaded
+        keys.discard("model.quantization")
+        if saved.model.quantization:
+            keys.discard("model.offload")
+    if is_user_pipeline or not trains:
+        keys.discard("model.quantization")
+    return keys
+
+
+def count_loaded_bytes(pipeline: object, device: torch.device) -> int:
+    """Count the bytes of a pipeline's weights that are on a device."""
+    from raftdiff.runtime.devices.memory import list_modules
+
+    weights = (weight for component in list_modules(pipeline) for weight in component.parameters())
+    return sum(weight.nbytes for weight in weights if weight.device == device)
+
+
 def get_default_device() -> str:
     """Return the GPU if there is one, otherwise the CPU."""
     return str(Accelerator().device)
@@ -310,7 +357,8 @@ def build_offloading(
         weight_bytes = 0
         for component in list_modules(pipeline):
             weight_bytes += sum(weight.nbytes for weight in component.parameters())
-        offload = weight_bytes > AUTO_OFFLOAD_FRACTION * torch.cuda.get_device_properties(device).total_memory
+        available_bytes = get_available_memory(device, loaded_bytes=count_loaded_bytes(pipeline, device))
+        offload = weight_bytes > AUTO_OFFLOAD_FRACTION * available_bytes
     else:
         offload = model.offload != "none"
     return OffloadManager(device, restore_pipeline=is_user_pipeline) if offload else None

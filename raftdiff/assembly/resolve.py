@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 
-from raftdiff.config.open_settings import fill_open_settings, list_default_options
+from raftdiff.config.open_settings import fill_open_settings, list_default_options, reopen_settings
 from raftdiff.config.recipes import DEFAULTS, fill_rounds
 from raftdiff.config.schema import (
     DEFAULT_REWARDS,
@@ -56,7 +56,7 @@ def resolve(
 ) -> RunConfig:
     """Choose the settings that a run leaves open. This reads no files, and gives the same result on every machine.
 
-    What depends on the GPU is chosen later, by `resolve_dtypes` and `fit_memory`.
+    What depends on the GPU is chosen later, by `resolve_dtypes` and `fit_to_gpu`.
 
     Args:
         config: the settings as they were given.
@@ -72,6 +72,8 @@ def resolve(
         ConfigError: the algorithm or one of its options is invalid, or a reward has the name of one that is added.
     """
     config = _add_reference_rewards(config)
+    if config.model.quantization == "none":
+        config = reopen_settings(config, ["model.quantization"])
     algorithm_class = ALGORITHMS.load(config.algorithm.name, allow_code=allow_code)
     options = _validate_algorithm_options(config, algorithm_class, allow_missing=True)
     given = config.model_copy(update={"algorithm": config.algorithm.model_copy(update={"options": options})})

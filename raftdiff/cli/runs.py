@@ -8,11 +8,11 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import InputCounts
 from raftdiff.assembly.devices import build_accelerator
 from raftdiff.assembly.resumed_config import prepare_resume
-from raftdiff.config.loading import load_preset, load_saved_config, validate_settings
+from raftdiff.config.loading import has_open_batch_size, load_preset, load_saved_config, validate_settings
+from raftdiff.config.open_settings import reopen_settings
 from raftdiff.config.overrides import format_generation_settings, override_config, read_rewards, read_run_config
 from raftdiff.config.paths import find_unused_name
 from raftdiff.config.schema import RunConfig
@@ -23,7 +23,7 @@ from raftdiff.loop.folder.migration import check_resumable, migrate_config
 from raftdiff.loop.folder.new_run_advice import explain_fixed_settings
 from raftdiff.loop.resume import check_unused
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.planning.memory import fit_memory
+from raftdiff.planning.build import build
 from raftdiff.reporting.display import TerminalDisplay
 from raftdiff.reporting.model_card import MODEL_CARD_FILE
 from raftdiff.reporting.result import Result
@@ -63,6 +63,8 @@ def resume(args: Namespace, console: Console) -> None:
     folder = download_run(args.folder, args.output) if "://" in args.folder else resolve_run_folder(args.folder)
     check_resumable(folder)
     config = migrate_config(read_run_config(folder))
+    if has_open_batch_size(config.paths):
+        config = reopen_settings(config, ["sampling.batch_size"])
     if args.rounds is not None:
         rounds = validate_settings(RunConfig, {"rounds": args.rounds}, where="command line").rounds
         config = config.model_copy(update={"rounds": rounds})
@@ -120,7 +122,7 @@ def _train_and_print(config: RunConfig, console: Console, *, allow_code: bool = 
 
     with explain_fixed_settings(config), TerminalDisplay(console, config) as display:
         run = build(config, allow_code=allow_code, display=display, before_loading=log_estimate)
-        result = run_rounds(fit_memory(run), resume=resume)
+        result = run_rounds(run, resume=resume)
     console.print()
     console.print(build_results_table(result.base, result.aligned, run.config.trained_rewards, run.config.penalties))
     for line in list_share_lines(result.base, result.aligned):

@@ -132,7 +132,18 @@ def load_default_rounds(paths: RunPaths) -> dict[str, object]:
     """
     given = load_given_config(paths)
     used = load_checkpoint_config(paths) or load_saved_config(paths.config)
-    return {key: attrgetter(key)(used) for key in ROUND_SETTINGS if attrgetter(key)(given) == AUTO}
+    keys = [key for key in ROUND_SETTINGS if attrgetter(key)(given) == AUTO]
+    if "sampling.batch_size" in keys and has_open_batch_size(paths):
+        keys.remove("sampling.batch_size")
+    return {key: attrgetter(key)(used) for key in keys}
+
+
+def has_open_batch_size(paths: RunPaths) -> bool:
+    """Return whether config.yaml leaves `sampling.batch_size` to the GPU. `load_saved_config` fills in the default."""
+    match _read_mapping(paths.config):
+        case {"sampling": {"batch_size": "auto"}}:
+            return True
+    return False
 
 
 def keep_default_rounds(config: RunConfig) -> RunConfig:

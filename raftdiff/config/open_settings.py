@@ -14,6 +14,18 @@ from .schema import RunConfig, find_inapplicable_settings
 _OPEN = object()
 _ConfigT = TypeVar("_ConfigT", bound=BaseConfig)
 
+GPU_SETTINGS = (
+    "model.quantization",
+    "model.offload",
+    "model.gradient_checkpointing",
+    "model.vae_slicing",
+    "sampling.batch_size",
+    "training.micro_batch_size",
+)
+"""The settings that a run chooses for its GPU, if they are open."""
+BASE_MODEL_SETTINGS = {"model.quantization", "model.offload"}
+"""Those that a quantized run keeps. They make another base model, since offloaded text encoders stay unquantized."""
+
 
 def fill_open_settings(config: RunConfig, values: Mapping[str, object]) -> RunConfig:
     """Give each open setting its value in `values`, by dotted key, unless it does not apply to the run."""
@@ -36,11 +48,21 @@ def is_open(section: BaseConfig, key: str) -> bool:
     return value in (None, "auto") and value == type(section).model_fields[name].default
 
 
+def list_open_gpu_settings(config: RunConfig) -> set[str]:
+    """Return those of the `GPU_SETTINGS` that a configuration leaves open."""
+    return {key for key in GPU_SETTINGS if is_open(config, key)}
+
+
+def replace_settings(config: RunConfig, values: Mapping[str, object]) -> RunConfig:
+    """Set values by dotted key, without validating them."""
+    for key, value in values.items():
+        config = _replace_setting(config, key, value)
+    return config
+
+
 def reopen_settings(config: RunConfig, keys: Iterable[str]) -> RunConfig:
     """Undo `fill_open_settings` for some dotted keys."""
-    for key in keys:
-        config = _replace_setting(config, key, _OPEN)
-    return config
+    return replace_settings(config, dict.fromkeys(keys, _OPEN))
 
 
 def _replace_setting(section: _ConfigT, key: str, value: object) -> _ConfigT:

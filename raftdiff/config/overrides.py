@@ -154,7 +154,7 @@ def _apply_override(values: dict, key: str, texts: Sequence[str]) -> None:
 
     parsed: object
     if not texts:
-        if annotation is not bool:
+        if annotation not in (bool, bool | None):
             raise ConfigError(f"{option} needs a value: {option}=...")
         parsed = not is_negated
     elif len(texts) == 1:

@@ -163,9 +163,10 @@ class ModelConfig(ShorthandConfig):
     dtype: AutoDtype = "auto"
     """Data type of the frozen weights. `auto` is bf16 on an NVIDIA GPU, fp16 if that GPU does not support bf16, and
     fp32 on other devices. Trained weights stay in fp32."""
-    quantization: Literal["nf4", "int8", "fp8"] | None = None
+    quantization: Literal["none", "nf4", "int8", "fp8"] | None = None
     """Number format of the frozen weights in the linear layers of the denoiser, large text encoders and language
-    models. `nf4` needs an NVIDIA GPU (docs/gpu.md#quantization)."""
+    models. If absent, a new run quantizes an image model only if it does not fit on the GPU otherwise. `nf4` needs an
+    NVIDIA GPU (docs/gpu.md#quantization)."""
     device: str = "auto"
     """`auto` for the GPU of this process if there is one, or `cpu`, `cuda`, `cuda:1`, `mps`."""
     scheduler: Annotated[PathString | None, IMAGE_ONLY] = None
@@ -186,25 +187,24 @@ class ModelConfig(ShorthandConfig):
     attention: Literal["sdpa", "xformers", "flash"] = "sdpa"
     """Attention kernels: PyTorch's own, xformers or flash-attn. The last two need an NVIDIA GPU and a model that
     supports them (docs/gpu.md#speed-up-training)."""
-    gradient_checkpointing: bool = False
-    """Recompute activations in the backward pass, to save memory. A run turns it on if `plan` expects that not even one
-    example would fit on the GPU."""
+    gradient_checkpointing: bool | None = None
+    """Recompute activations in the backward pass, to save memory. If absent, it follows the GPU
+    (docs/gpu.md#what-a-run-chooses)."""
     offload: Literal["auto", "none", "stages", "components"] = "auto"
     """Move text encoders, the VAE and rewards from an NVIDIA GPU to the CPU while they are idle. `stages` moves whole
     models. `components` moves text encoders and the VAE layer by layer, which is slower and takes the least memory.
-    `auto` is `stages` if the model's weights take more than a quarter of the GPU's memory, and otherwise `none`."""
-    vae_slicing: Annotated[bool, IMAGE_ONLY] = False
-    """Decode one image at a time, to save memory. A run turns it on if `plan` expects that a batch would not fit on the
-    GPU."""
+    `auto` follows the GPU."""
+    vae_slicing: Annotated[bool | None, IMAGE_ONLY] = None
+    """Decode one image at a time, to save memory. If absent, it follows the GPU."""
     vae_tiling: Annotated[bool, IMAGE_ONLY] = False
     """Decode images of more than 512 pixels in tiles, to save memory. This changes the images slightly, and makes
     reward gradients approximate."""
     channels_last: Annotated[bool, IMAGE_ONLY] = True
     """Store the convolutions of UNets and VAEs in the channels-last memory format, which is faster in half precision on
     an NVIDIA GPU with torch 2.15 or newer. Has no effect elsewhere."""
-    compile: bool = False
-    """Compile the denoiser's blocks, or the sampling of a language model, with torch.compile. Faster, after minutes of
-    compilation. Needs a C++ compiler on the CPU, Triton on a GPU."""
+    compile: bool | None = None
+    """Compile the denoiser's blocks, or the sampling of a language model, with torch.compile. Needs a C++ compiler on
+    the CPU, Triton on a GPU. If absent, a run on a GPU compiles the sampling of images if it is long enough to gain."""
 
     @property
     def base(self) -> ModelConfig:
@@ -400,7 +400,8 @@ class SamplingConfig(BaseConfig):
     """K: samples for each prompt in a round. With `auto`, [small rounds](recipe.md#rounds) have about 64 images even if
     there are fewer than 16 prompts."""
     batch_size: AutoCount = AUTO
-    """Images denoised, or completions generated, at the same time."""
+    """Images denoised, or completions generated, at the same time. `auto` follows the GPU, and is 4 images or 8 texts
+    without one."""
     num_inference_steps: Annotated[PositiveInt, IMAGE_ONLY] = 20
     """Number of denoising steps."""
     rollout_steps: Annotated[PositiveInt | None, IMAGE_ONLY] = None
@@ -462,8 +463,8 @@ class TrainingConfig(BaseConfig):
     """Samples in each optimizer step, over all processes. If absent, 8 for most algorithms. A small round then gets
     smaller batches, so that it has 16 steps, or 4 if it trains on pairs of images."""
     micro_batch_size: PositiveInt | None = None
-    """Samples in one forward pass of one process. If absent, `train`, `resume` and `align` take as many as `plan`
-    expects to fit on the GPU; elsewhere it is the whole batch. It is halved if memory runs out."""
+    """Samples in one forward pass of one process. If absent, as many as `plan` expects to fit on the GPU, or else the
+    whole batch. It is halved if memory runs out."""
     schedule: Literal["constant", "linear", "cosine", "inverse-sqrt"] | None = None
     """Learning rate schedule over the whole run, after the warm-up. `inverse-sqrt` divides the rate by the square root
     of the round number."""
@@ -795,7 +796,9 @@ def find_inapplicable_settings(config: RunConfig) -> dict[str, bool]:
             continue
         for name, field in type(section).model_fields.items():
             if get_field_modality(field) not in (None, config.model.modality):
-                has_default[f"{section_name}.{name}"] = getattr(section, name) == field.default
+                value = getattr(section, name)
+                is_earlier_default = name == "vae_slicing" and value is False  # which runs up to 0.9.0 have saved
+                has_default[f"{section_name}.{name}"] = value == field.default or is_earlier_default
     return has_default
 
 
@@ -898,9 +901,10 @@ def _find_adapter_conflicts(config: RunConfig) -> Iterator[str]:
     is_kept_copy = initial_lora == config.paths.initial_lora.absolute()
     if initial_lora and initial_lora.is_relative_to(config.folder.absolute()) and not is_kept_copy:
         yield f"adapter.init_from is inside {config.folder}, which this run writes to; give the run another name"
-    if model.quantization and adapter.method == "full":
+    is_quantized = model.quantization not in (None, "none")
+    if is_quantized and adapter.method == "full":
         yield "model.quantization: quantized weights cannot be trained; set adapter.method: lora"
-    if model.loras and adapter.method == "dora" and (model.quantization or model.path.endswith(".gguf")):
+    if model.loras and adapter.method == "dora" and (is_quantized or model.path.endswith(".gguf")):
         yield "model.loras stay apart from quantized weights, so a DoRA cannot rescale them; set adapter.method: lora"
 
 

@@ -16,9 +16,18 @@ from raftdiff.config.loading import (
     load_given_config,
     load_saved_config,
 )
-from raftdiff.config.open_settings import fill_open_settings, is_open, list_default_options
+from raftdiff.config.open_settings import (
+    BASE_MODEL_SETTINGS,
+    fill_open_settings,
+    is_open,
+    list_default_options,
+    list_open_gpu_settings,
+    reopen_settings,
+)
 from raftdiff.config.paths import differs_only_in_paths, list_working_directories, make_paths_absolute
+from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.run_commands import format_resume
+from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import (
     ChangedRunError,
     ConfigError,
@@ -211,7 +220,17 @@ def _save_inputs(run: Run, fingerprints: dict[str, str], *, started: bool) -> No
         write_file(paths.given_config, dump_saved_config(run.given_config, exclude_defaults=True).encode())
     elif has_earlier_format(paths) and paths.given_config.is_file():
         write_file(paths.given_config, dump_saved_config(load_given_config(paths), exclude_defaults=True).encode())
-    write_file(paths.config, dump_saved_config(run.config).encode())
+    write_file(paths.config, dump_saved_config(_reopen_gpu_settings(run)).encode())
+
+
+def _reopen_gpu_settings(run: Run) -> RunConfig:
+    """Return a run's settings without what it has chosen for its GPU, so that it chooses again on another one."""
+    if run.given_config is None or run.policy.device.type != "cuda":
+        return run.config
+    keys = list_open_gpu_settings(run.given_config)
+    if run.config.model.quantization:
+        keys -= BASE_MODEL_SETTINGS
+    return reopen_settings(run.config, keys)
 
 
 def _restore_checkpoint(run: Run, context: Context, checkpoint: Checkpoint, costs: list[StageCost]) -> None:
@@ -363,7 +382,8 @@ def _list_causes(run: Run, forbidden: list[str], changed: Iterable[str]) -> list
 def _diff_settings(run: Run, original_path: Path) -> dict[str, tuple[object, object]]:
     """Call `diff_configs`, but ignore that the folder has moved, and paths that name the same file in another way."""
     defaults = list_default_options(type(run.algorithm))  # the algorithm may have gained options since the run began
-    config = fill_open_settings(run.config, defaults)
+    is_checkpoint = original_path != run.config.paths.config  # it records the choices for the GPU
+    config = fill_open_settings(run.config if is_checkpoint else fill_rounds(_reopen_gpu_settings(run)), defaults)
     original = fill_open_settings(load_saved_config(original_path), defaults)
     directories = list_working_directories(config.folder, original)
     original = original.model_copy(update={"output": config.output, "name": config.name})

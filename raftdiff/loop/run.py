@@ -80,8 +80,6 @@ class Run:
     accelerator: Accelerator = field(default_factory=Accelerator)
     offloading: AbstractContextManager[object] = field(default_factory=nullcontext)
     """A context manager around the run, which offloads frozen models from the GPU while they are not used."""
-    micro_batch_size: int | None = None
-    """The initial micro-batch size on this machine, in place of `training.micro_batch_size`. It is not saved."""
     display: Display = field(default_factory=LoggingDisplay)
     tracker: Tracker = field(default_factory=Tracker)
     """The experiment tracker, which gets the metrics and some images of each round."""
@@ -204,13 +202,9 @@ class Run:
         object.__setattr__(self, "_learner", None)
 
     def _create_learner(self, context: Context) -> Learner:
-        config = self.config
-        if self.micro_batch_size:
-            training = config.training.model_copy(update={"micro_batch_size": self.micro_batch_size})
-            config = config.model_copy(update={"training": training})
         base_samples = self._iter_base_samples(context)
         return Learner(
-            self.policy, self.algorithm, config, base_samples, accelerator=self.accelerator, batcher=self.batcher
+            self.policy, self.algorithm, self.config, base_samples, accelerator=self.accelerator, batcher=self.batcher
         )
 
     def _iter_base_samples(self, context: Context) -> Iterator[Sample]:

@@ -73,6 +73,8 @@ def format_plan_details(plan: Plan) -> list[str]:
         f"passes: {pass_unit}, the unit of `budget`; those with gradients count three times",
         "round 1: passes of the first round",
     ]
+    if choices := str(plan.choices):
+        lines.append(choices)
     if measured := [stage for stage in plan.stages if stage in MEASUREMENT_STAGES]:
         lines.append(f"{', '.join(measured)}: passes that shape the step; a run counts them as `train`")
     if "final" in plan.stages:

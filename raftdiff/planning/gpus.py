@@ -19,7 +19,7 @@ class GpuSpec:
     name: str
     """As a sentence names it, such as `an RTX 4090`."""
     memory: float
-    """Bytes."""
+    """Bytes. Of this machine's GPU, only those that are free."""
     flops_per_s: float
     """Throughput of dense 16-bit matrix multiplications."""
     bytes_per_s: float
@@ -51,6 +51,8 @@ GPU_SPECS = {  # from NVIDIA's data sheets: GB, TFLOP/s with fp32 accumulation, 
     "L40S": (48, 362, 864),
     "A100": (80, 312, 2039),
     "H100": (80, 989, 3350),
+    "H200": (141, 989, 4800),
+    "B200": (180, 2250, 7700),
 }
 GEFORCE_GPUS = ("RTX 3060", "RTX 3090", "RTX 4070 Ti SUPER", "RTX 4080", "RTX 4090", "RTX 5090")
 GPUS_WITHOUT_BF16 = ("T4",)
@@ -82,7 +84,7 @@ def find_gpu(name: str) -> GpuSpec:
             f"--gpu {name!r} is not known{suggest_name(name, GPU_SPECS)} (choose from {', '.join(GPU_SPECS)})"
         )
     gigabytes, teraflops, gigabytes_per_s = GPU_SPECS[canonical_name]
-    article = "a" if canonical_name == "T4" else "an"
+    article = "a" if canonical_name in ("T4", "B200") else "an"
     return GpuSpec(
         name=f"{article} {canonical_name}",
         memory=gigabytes * 1e9,
@@ -104,11 +106,12 @@ def match_gpu_name(device_name: str) -> str | None:
     return next((name for name in GPU_SPECS if re.search(rf"\b{name}\b", device_name)), None)
 
 
-def detect_local_gpu(device: str) -> GpuSpec | None:
+def detect_local_gpu(device: str, *, loaded_bytes: float = 0) -> GpuSpec | None:
     """Benchmark this machine's GPU with a few matrix multiplications and copies.
 
     Args:
         device: `model.device`. Unless it names one of this machine's GPUs, the current one is measured.
+        loaded_bytes: as in `get_available_memory`.
 
     Returns:
         Its specification, or None without a CUDA device.
@@ -119,17 +122,18 @@ def detect_local_gpu(device: str) -> GpuSpec | None:
         return None
     gpus = [f"cuda:{index}" for index in range(torch.cuda.device_count())]
     with torch.cuda.device(device if device in gpus else torch.cuda.current_device()):
-        return _measure_current_gpu()
+        return _measure_current_gpu(loaded_bytes)
 
 
-def _measure_current_gpu() -> GpuSpec:
+def _measure_current_gpu(loaded_bytes: float) -> GpuSpec:
     import torch
     from torch.utils.benchmark import Timer
 
+    from raftdiff.runtime.devices.gpu_memory import get_available_memory
     from raftdiff.runtime.devices.precision import DTYPES, resolve_dtype
 
     name = f"this {torch.cuda.get_device_name()}"
-    memory = torch.cuda.get_device_properties().total_memory
+    memory = get_available_memory(torch.device("cuda"), loaded_bytes=loaded_bytes)
     host_memory = psutil.virtual_memory().total
     if match_gpu_name(name) == "T4":  # a short matmul shows neither its power limit nor its slow attention
         return replace(find_gpu("T4"), name=name, memory=memory, host_memory=host_memory)

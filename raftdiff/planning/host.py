@@ -15,11 +15,11 @@ class HostCosts:
     write: float = 0.110
     """To compress and write an image. The GPU samples the next batch meanwhile."""
     store: float = 0.033
-    """For what else a generated image needs, such as verifying its shard."""
+    """For what else a held-out image needs, such as verifying its shard."""
     read: float = 0.011
-    """To wait for the threads that decode an image, once for all rewards."""
+    """To wait for the threads that decode a held-out image. Those of a round stay in memory."""
     resize: float = 0.012
-    """To resize and hash an image for one reward."""
+    """To resize and hash an image for a prompt check on the CPU. Other rewards resize on the GPU."""
     signature: float = 0.019
     """To reduce a held-out image for the distances of an evaluation."""
     tracker: float = 3.3

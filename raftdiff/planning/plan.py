@@ -16,6 +16,7 @@ import numpy as np
 import torch
 
 from raftdiff.algorithms.imitation import Imitation
+from raftdiff.assembly.devices import GpuChoices
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.references import MAX_SAMPLES_WITHOUT_TRIGGER, NUM_BASELINE_SAMPLES
@@ -89,6 +90,8 @@ class PerformanceEstimate:
     """For writing report.html once."""
     swap_seconds: float = 0
     """For moving offloaded rewards to the GPU once. A probe counts it in `seconds`."""
+    compile_seconds: float = 0
+    """For compiling the denoiser, once in a run."""
     parameters: int
     """Number of trained parameters."""
     source: str
@@ -148,6 +151,8 @@ class Plan:
     """Denoiser passes for one image or text, by stage."""
     speed: PerformanceEstimate | None = None
     """None if it was neither computed nor measured."""
+    choices: GpuChoices = field(default_factory=GpuChoices)
+    """What the run chooses for the GPU. `config` has these settings."""
 
     @cached_property
     def rounds(self) -> list[RoundPlan]:
@@ -231,7 +236,7 @@ class Plan:
 
     @property
     def overhead_seconds(self) -> dict[str, float]:
-        """The time that grows with the rounds: to `swap` rewards in, to `save` weights, and to write the `report`."""
+        """The time to `compile`, to `swap` rewards in, to `save` weights, and to write the `report`."""
         if self.speed is None:
             return {}
         num_swaps = sum(bool(work.scorings) for plan in self.rounds for work in plan.work.values())
@@ -240,6 +245,7 @@ class Plan:
         lora_bytes = self._count_loras() * sizes.get("lora", 0)
         report_s = (len(self.rounds) - 1) * self.speed.report_seconds
         return {
+            "compile": self.speed.compile_seconds,
             "swap": num_swaps * self.speed.swap_seconds,
             "save": (checkpoint_bytes + lora_bytes) / DISK_BYTES_PER_S,
             "report": min(report_s, MAX_REPORT_TIME_FRACTION * sum(self.seconds.values())),

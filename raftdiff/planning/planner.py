@@ -2,18 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+import torch
+from accelerate import Accelerator
 
 from raftdiff.assembly.checks import InputCounts, check_run
+from raftdiff.assembly.devices import GpuChoices, count_loaded_bytes
 from raftdiff.assembly.prompts import resolve_with_prompts
 from raftdiff.assembly.resolve import create_algorithm, resolve
-from raftdiff.config.schema import RunConfig
+from raftdiff.config.open_settings import BASE_MODEL_SETTINGS, list_open_gpu_settings, replace_settings
+from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
-from raftdiff.core.errors import ConfigError
+from raftdiff.core.errors import ConfigError, RaftdiffError, UnsupportedDeviceError
+from raftdiff.core.registry import MODELS
+from raftdiff.runtime import _compat
 from raftdiff.runtime.network.hub_kernels import block_hub_kernels
+from raftdiff.runtime.processes.distributed import all_gather
 from raftdiff.runtime.processes.import_warnings import suppress_import_warnings
 
 from .cache import check_rewards_cached, inspect_pipeline_cached, is_marked_distilled_cached
+from .choices import choose_settings
+from .estimate import estimate_resources
 from .gpus import DEFAULT_GPU, detect_local_gpu, find_gpu
 from .plan import Plan
 from .static_plan import build_static_plan
@@ -64,13 +77,20 @@ def plan_run(
     if named_gpu and probe:
         raise ConfigError("--probe measures this machine, so it cannot plan for --gpu; remove one of them")
     check_run(resolve(config, allow_code=allow_code), allow_code=allow_code, reward_check=check_rewards_cached)
+    given_config = config
     config, prompts, held_out = resolve_with_prompts(
         config, inspect=inspect_pipeline_cached, read_mark=is_marked_distilled_cached, allow_code=allow_code
     )
     algorithm = create_algorithm(config, allow_code=allow_code)
     if not probe:
         target_gpu = named_gpu or detect_local_gpu(config.model.device) or find_gpu(DEFAULT_GPU)
-        plan = build_static_plan(config, algorithm, target_gpu, loaded_prompts=(prompts, held_out))
+        plan = build_static_plan(
+            config,
+            algorithm,
+            target_gpu,
+            loaded_prompts=(prompts, held_out),
+            open_settings=list_open_gpu_settings(given_config),
+        )
         if plan.speed or named_gpu or probe is False:
             return plan
 
@@ -81,8 +101,63 @@ def plan_run(
 
     from .probe import build_measured_plan
 
-    untracked_config = config.model_copy(update={"tracker": "none"})
-    return build_measured_plan(build(untracked_config, allow_code=allow_code))
+    # Two small rounds would measure little else than compilation.
+    untracked_config = given_config.model_copy(update={"tracker": "none"})
+    return build_measured_plan(build(untracked_config, allow_code=allow_code, fit=partial(fit_to_gpu, compiles=False)))
+
+
+def fit_to_gpu(
+    config: RunConfig,
+    algorithm: Algorithm,
+    counts: InputCounts,
+    keys: Collection[str],
+    *,
+    device: torch.device,
+    accelerator: Accelerator,
+    pipeline: object,
+    compiles: bool = True,
+) -> GpuChoices:
+    """Make the choices of `plan` for the process with the least free GPU memory. All processes must call this.
+
+    Args:
+        config: the resolved settings of a run whose model is about to be loaded.
+        algorithm: its algorithm.
+        counts: the sizes of its inputs.
+        keys: those of the `GPU_SETTINGS` to choose.
+        device: the NVIDIA GPU of this process.
+        accelerator: connects the processes.
+        pipeline: the model, if the user has loaded it.
+        compiles: whether the run may compile.
+
+    Raises:
+        UnsupportedDeviceError: the run has started, and its weights do not fit on this GPU as it has loaded them.
+    """
+    loaded_bytes = 0 if pipeline is None else count_loaded_bytes(pipeline, device)
+    gpu = detect_local_gpu(str(device), loaded_bytes=loaded_bytes)
+    assert gpu is not None
+    plan = None
+    if pipeline is None:
+        plan = build_static_plan(config, algorithm, gpu, counts, open_settings=keys)
+    elif str(_compat.get_name_or_path(pipeline)) == config.model.path:  # the estimate reads its configuration there
+        with suppress(RaftdiffError):
+            plan = build_static_plan(config, algorithm, gpu, counts, open_settings=keys)
+    by_process = all_gather({accelerator.process_index: (gpu.memory, plan.choices if plan else GpuChoices())})
+    _, choices = min((by_process[index] for index in sorted(by_process)), key=lambda pair: pair[0])
+    if pipeline is None and config.paths.has_run and plan and plan.speed and plan.speed.weights_bytes > gpu.memory:
+        raise UnsupportedDeviceError(describe_memory_shortage(plan))
+    return choices if compiles else replace(choices, compiles_sampling=False)
+
+
+def quantize_if_needed(config: RunConfig) -> ModelConfig:
+    """Return the model of a run with the quantization that it would choose on this machine. This reads no prompts."""
+    gpu = None if config.model.path in MODELS.names() else detect_local_gpu(config.model.device)
+    resources = gpu and estimate_resources(resolve(config), create_algorithm(config))
+    if not (gpu and resources):
+        return config.model
+    choices = choose_settings(resources, gpu, list_open_gpu_settings(config), num_samples=1)
+    if "model.quantization" not in choices:
+        return config.model
+    return replace_settings(config, {key: choices[key] for key in choices.keys() & BASE_MODEL_SETTINGS}).model
 
 
 def plan_before_loading(config: RunConfig, algorithm: Algorithm, counts: InputCounts) -> Plan:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from raftdiff.config.schema import AdapterConfig, ModelConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
+
+FUSION_RATIO = 4  # assumed: the elementwise kernels that torch.compile turns into one
 
 
 class Kernel(NamedTuple):
@@ -42,6 +44,13 @@ class PassCost:
             for flops, num_bytes, is_shared in self.kernels
         )
 
+    def fuse(self) -> PassCost:
+        """Return the cost with `torch.compile`, which leaves matrix products as they are and fuses the rest."""
+        products = [kernel for kernel in self.kernels if kernel.flops]
+        others = [kernel for kernel in self.kernels if not kernel.flops]
+        num_bytes = sum(kernel.num_bytes for kernel in others) // max(1, len(others))
+        return replace(self, kernels=products + [Kernel(0, num_bytes, is_shared=False)] * (len(others) // FUSION_RATIO))
+
 
 @dataclass(frozen=True, kw_only=True)
 class ComponentSize:
@@ -71,8 +80,6 @@ class ModelProfile:
     """A denoiser pass in the dtype of the weights."""
     training: PassCost
     """A denoiser pass under autocast, with the LoRA unmerged."""
-    merged: PassCost
-    """The same with the LoRA merged where it can be, as `ImagePolicy.denoise` runs without gradients."""
     reference: PassCost
     """The same without the LoRA."""
     decoding: PassCost

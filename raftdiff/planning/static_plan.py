@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from statistics import fmean
 from typing import TYPE_CHECKING
 
 import torch
+from accelerate.utils import get_int_from_env
 
 from raftdiff.assembly.checks import InputCounts
+from raftdiff.assembly.devices import WORLD_SIZE_VARIABLES, GpuChoices
 from raftdiff.assembly.prompt_check import choose_prompt_check
 from raftdiff.assembly.prompts import PipelineSignature, build_other_prompts, build_prompts
 from raftdiff.assembly.resolve import (
@@ -18,8 +20,9 @@ from raftdiff.assembly.resolve import (
     resolve_held_out_examples,
     resolve_regularization_data,
 )
+from raftdiff.config.open_settings import replace_settings
 from raftdiff.config.recipes import fill_rounds
-from raftdiff.config.schema import PROMPT_CHECK, ModelConfig, RunConfig
+from raftdiff.config.schema import PROMPT_CHECK, ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.types import Prompt, Trajectory
 from raftdiff.data.user_data import count_images
@@ -27,14 +30,18 @@ from raftdiff.loop.evaluation.held_out_loss import NUM_NOISE_DRAWS
 from raftdiff.pipelines.diffusion.families import check_fp16_supported
 
 from .cache import inspect_pipeline_cached, reads_prompts_cached
+from .choices import choose_settings, choose_without_estimate
 from .estimate import ResourceEstimate, estimate_resources
 from .gpus import GpuSpec
-from .plan import PerformanceEstimate, Plan
+from .plan import EVALUATION_STAGES, PerformanceEstimate, Plan
 
 if TYPE_CHECKING:
     from diffusers import SchedulerMixin
 
 MAX_TOKENIZED_PROMPTS = 2000  # to estimate their mean length
+MIN_BATCH_LIMIT = 4  # evaluations have this many samples even if a round does not
+COMPILE_S = 60  # assumed: for each kind of block, with and without the LoRA
+MIN_COMPILE_RETURN = 2  # the time that compiling must save, relative to its own. Both are rough
 
 
 def build_static_plan(
@@ -44,6 +51,7 @@ def build_static_plan(
     counts: InputCounts | None = None,
     *,
     loaded_prompts: tuple[list[Prompt], list[Prompt]] | None = None,
+    open_settings: Collection[str] = (),
 ) -> Plan:
     """Plan a run without loading weights. Completions are assumed to have their maximum length.
 
@@ -53,6 +61,7 @@ def build_static_plan(
         gpu: the GPU to compute the time and memory for.
         counts: the sizes of the run's inputs, to avoid reading them again. Each text then counts as one token.
         loaded_prompts: without `counts`, the training and evaluation prompts, to avoid reading them again.
+        open_settings: those of the `GPU_SETTINGS` to choose for `gpu`.
 
     Returns:
         The plan. It has a `speed` if there is a `gpu` and `estimate_resources` supports the run.
@@ -89,26 +98,11 @@ def build_static_plan(
         if guidance_scale is None:
             guidance_scale = GuidanceArgument(pipeline).default
         trajectory = make_dummy_trajectory(config, algorithm, pipeline.scheduler)
-    sampling = config.sampling.model_copy(update={"guidance_scale": guidance_scale})
-    resources = None
-    if gpu:
-        _check_precision(_resolve_dtypes(config, gpu))
-        resources = estimate_resources(
-            _resolve_dtypes(config, gpu).model_copy(update={"sampling": sampling}), algorithm
-        )
-    if gpu and resources:  # the run will do the same, in `fit_memory`
-        model = config.model.model_copy(update=resources.choose_memory_savers(gpu.memory))
-        config = config.model_copy(update={"model": model})
-
     if config.model.modality == "text":
         passes = _count_text_passes(algorithm, num_tokens)
     else:
         passes = _count_image_passes(config, algorithm, guidance_scale or 1.0)
-    speed = None
-    if gpu and resources:
-        resolved_config = _resolve_dtypes(config, gpu).model_copy(update={"sampling": sampling})
-        speed = estimate_speed(gpu, replace(resources, config=resolved_config, prompt_check=prompt_check), passes)
-    return Plan(
+    plan = Plan(
         config=config,
         algorithm=algorithm,
         prompts=counts.prompts,
@@ -120,8 +114,50 @@ def build_static_plan(
         trajectory=trajectory,
         is_guided=(guidance_scale or 1.0) > 1,
         passes=passes,
-        speed=speed,
     )
+    if gpu is None:
+        return plan
+    on_gpu = replace_settings(_resolve_dtypes(config, gpu), {"sampling.guidance_scale": guidance_scale})
+    _check_precision(on_gpu)
+    return _plan_on_gpu(plan, on_gpu, gpu, open_settings, prompt_check)
+
+
+def _plan_on_gpu(
+    plan: Plan, config: RunConfig, gpu: GpuSpec, keys: Collection[str], prompt_check: RewardConfig | None
+) -> Plan:
+    """Add the choices for a GPU and the speed with them. `config` has the dtypes and the guidance scale of the run."""
+    num_processes = get_int_from_env(WORLD_SIZE_VARIABLES, 1)
+    num_samples = max(MIN_BATCH_LIMIT, plan.prompts_per_round * config.sampling.samples_per_prompt // num_processes)
+    resources = estimate_resources(config, plan.algorithm)
+    if resources is None:
+        settings = choose_without_estimate(config, gpu, keys, num_samples)
+        return replace(plan, config=replace_settings(plan.config, settings), choices=GpuChoices(settings=settings))
+
+    settings = choose_settings(replace(resources, prompt_check=prompt_check), gpu, keys, num_samples)
+    plan = replace(plan, config=replace_settings(plan.config, settings))
+    if "model.quantization" in settings:  # the LoRA can then not be merged
+        resources = estimate_resources(replace_settings(config, settings), plan.algorithm) or resources
+    resources = replace(resources, prompt_check=prompt_check).with_settings(settings)
+    compiles = _compiling_pays(plan, resources, gpu, num_processes)
+    resources = replace(resources, compiles_sampling=compiles or bool(config.model.compile))
+    choices = GpuChoices(settings=settings, compiles_sampling=compiles)
+    return replace(plan, speed=estimate_speed(gpu, resources, plan.passes), choices=choices)
+
+
+def _compiling_pays(plan: Plan, resources: ResourceEstimate, gpu: GpuSpec, num_processes: int) -> bool:
+    """Return whether a run that leaves `model.compile` open clearly gains from `compile_sampling`."""
+    config = plan.config
+    if config.model.compile is not None or config.model.quantization or config.adapter.method == "full":
+        return False
+    stages = [stage for stage in EVALUATION_STAGES if stage != "full size"]  # its smaller batches stay eager
+    if plan.algorithm.noise_level is None:  # trajectories are sampled as in training
+        stages.append("sample")
+    num_passes = sum(work.passes for stage, work in plan.stages.items() if stage in stages) / num_processes
+    eager_s = resources.sampling_seconds(gpu)
+    if config.minutes:
+        num_passes = min(num_passes, 60 * config.minutes / eager_s)
+    saved_s = num_passes * (eager_s - replace(resources, compiles_sampling=True).sampling_seconds(gpu))
+    return saved_s > MIN_COMPILE_RETURN * COMPILE_S
 
 
 def _inspect_or_assume_text(model: ModelConfig, pipeline: object) -> PipelineSignature:
@@ -251,6 +287,7 @@ def estimate_speed(gpu: GpuSpec, resources: ResourceEstimate, passes: Mapping[st
         fixed_seconds=resources.fixed_seconds,
         report_seconds=resources.host.report,
         swap_seconds=resources.swap_seconds(gpu.memory),
+        compile_seconds=COMPILE_S if resources.compiles_sampling else 0,
         parameters=resources.parameters,
         source=f"computed from the architecture of the model and {gpu.source}, and may be off by a third",
         device=gpu.name,

@@ -87,9 +87,8 @@ def trace_model(settings: ProfileSettings) -> ModelProfile | None:
             denoise = partial(denoiser, **make_denoiser_inputs(denoiser, height, width))
             sampling = _measure_pass(denoiser, denoise, merge=settings.can_merge and not settings.records_log_probs)
             with torch.autocast(device_type, compute_dtype, enabled=compute_dtype != torch.float32):
-                training = merged = reference = measure_blocks(denoiser, denoise)
+                training = reference = measure_blocks(denoiser, denoise)
                 if settings.adapter.method != "full":
-                    merged = _measure_pass(denoiser, denoise, merge=True) if settings.can_merge else training
                     with lora_enabled([denoiser], enabled=False):
                         reference = measure_blocks(denoiser, denoise)
             latents = make_dummy_latents(vae, height, width)
@@ -114,7 +113,6 @@ def trace_model(settings: ProfileSettings) -> ModelProfile | None:
         num_latent_values=latents.numel(),
         sampling=sampling,
         training=training,
-        merged=merged,
         reference=reference,
         decoding=decoding,
         num_decodes_with_gradients=_count_decodes_with_gradients(latents, settings),

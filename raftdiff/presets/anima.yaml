@@ -4,7 +4,6 @@ model:
   path: circlestone-labs/Anima-Base-v1.0-Diffusers # the version for training LoRAs: model card
   height: 512 # a quarter of the pixels of its own size, for time and memory
   width: 512
-  gradient_checkpointing: true
 prompts: packaged:train
 rewards: [{name: pickscore}]
 sampling:

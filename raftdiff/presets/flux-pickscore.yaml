@@ -1,12 +1,9 @@
-# FLUX.1 dev in 4 bits with PickScore, judged by HPS v2.1.
+# FLUX.1 dev with PickScore, judged by HPS v2.1.
 name: flux-pickscore
 model:
   path: black-forest-labs/FLUX.1-dev
-  quantization: nf4 # to fit 16 GB
   height: 512 # a quarter of the pixels of its own size, for time and memory
   width: 512
-  gradient_checkpointing: true
-  offload: components # its large text encoder runs layer by layer
   call_kwargs: {guidance_scale: 3.5} # an input of this model: the pipeline's default
 prompts: packaged:train
 rewards: [{name: pickscore}]

@@ -4,13 +4,10 @@ model:
   path: black-forest-labs/FLUX.2-klein-4B
   height: 512 # a quarter of the pixels of its own size, for time and memory
   width: 512
-  gradient_checkpointing: true
-  offload: components # its large text encoder runs layer by layer
 rounds: 4 # also with another algorithm
 prompts: {source: "packaged:train", per_round: 24}
 rewards: [{name: pickscore}]
 algorithm: reward-gradient
-training: {micro_batch_size: 1} # to fit 16 GB
 sampling:
   samples_per_prompt: 4
   num_inference_steps: 4 # Black Forest Labs

@@ -8,7 +8,6 @@ model:
 prompts: packaged:train
 rewards: [{name: aesthetic}, {name: clip}]
 sampling:
-  batch_size: 8
   num_inference_steps: 25
   guidance_scale: 7.5 # the pipeline's default
 evaluation:

@@ -4,12 +4,9 @@ model:
   path: stabilityai/stable-diffusion-3.5-medium
   height: 512 # a quarter of the pixels of its own size, for time and memory
   width: 512
-  gradient_checkpointing: true
-  offload: components # its large text encoder runs layer by layer
 prompts: packaged:train
 rewards: [{name: pickscore}]
 sampling:
-  batch_size: 8
   num_inference_steps: 28 # the pipeline's default
   guidance_scale: 4.5
 evaluation:

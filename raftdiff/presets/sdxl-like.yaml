@@ -5,8 +5,6 @@ model:
   variant: fp16
   height: 1024 # SDXL cannot generate at 512 pixels
   width: 1024
-  gradient_checkpointing: true
-  vae_slicing: true
 algorithm: sft
 rounds: 4 # also with another algorithm
 prompts: {source: "packaged:train", per_round: 24} # for other algorithms

@@ -5,8 +5,6 @@ model:
   variant: fp16
   height: 1024
   width: 1024
-  gradient_checkpointing: true
-  vae_slicing: true
 data: {path: preferences.parquet} # the Vote tab of `raftdiff app` exports it
 rewards: [{name: preference, label: votes}] # without a path, it is fitted to the data
 prompts: packaged:train

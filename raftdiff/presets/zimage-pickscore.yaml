@@ -1,12 +1,9 @@
-# Z-Image in 8 bits with PickScore, judged by HPS v2.1.
+# Z-Image with PickScore, judged by HPS v2.1.
 name: zimage-pickscore
 model:
   path: Tongyi-MAI/Z-Image
-  quantization: int8 # to fit 16 GB
   height: 512 # a quarter of the pixels of its own size, for time and memory
   width: 512
-  gradient_checkpointing: true
-  offload: components # its large text encoder runs layer by layer
 prompts: packaged:train
 rewards: [{name: pickscore}]
 sampling:

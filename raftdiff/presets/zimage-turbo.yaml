@@ -1,17 +1,13 @@
-# Z-Image Turbo in 8 bits with the gradient of PickScore (ReFL), judged by HPS v2.1.
+# Z-Image Turbo with the gradient of PickScore (ReFL), judged by HPS v2.1.
 name: zimage-turbo
 model:
   path: Tongyi-MAI/Z-Image-Turbo
-  quantization: int8 # to fit 16 GB
   height: 512 # a quarter of the pixels of its own size, for time and memory
   width: 512
-  gradient_checkpointing: true
-  offload: components # its large text encoder runs layer by layer
 rounds: 4 # also with another algorithm
 prompts: {source: "packaged:train", per_round: 24}
 rewards: [{name: pickscore}]
 algorithm: reward-gradient
-training: {micro_batch_size: 1} # to fit 16 GB
 sampling:
   samples_per_prompt: 4
   num_inference_steps: 8 # diffusers

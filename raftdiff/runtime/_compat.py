@@ -36,6 +36,16 @@ def is_compiled_in_place(module: torch.nn.Module) -> bool:
     return module._compiled_call_impl is not None
 
 
+def get_eager_call(module: torch.nn.Module) -> Callable[..., Any]:
+    """Return what `module.compile()` compiles: the forward pass with its hooks."""
+    return module._call_impl
+
+
+def set_compiled_call(module: torch.nn.Module, call: Callable[..., Any]) -> None:
+    """Make calls of a module run a function, as `module.compile()` does with the compiled one."""
+    module._compiled_call_impl = call
+
+
 def get_view_base(tensor: torch.Tensor) -> torch.Tensor | None:
     """Return the tensor that `tensor` is a view of, or None if it is no view."""
     return tensor._base
@@ -212,9 +222,9 @@ def supports_gradient_checkpointing(model: ModelMixin) -> bool:
     return model._supports_gradient_checkpointing
 
 
-def has_repeated_blocks(model: ModelMixin) -> bool:
-    """Return True if a model lists the blocks that `compile_repeated_blocks` compiles."""
-    return bool(getattr(model, "_repeated_blocks", None))
+def get_repeated_blocks(model: ModelMixin) -> Collection[str]:
+    """Return the class names of the blocks that `compile_repeated_blocks` compiles. Empty if the model lists none."""
+    return getattr(model, "_repeated_blocks", None) or ()
 
 
 def supports_attention_backends(processor: object) -> bool:

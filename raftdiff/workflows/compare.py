@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from raftdiff.assembly.build import build
 from raftdiff.assembly.checks import build_algorithm
 from raftdiff.assembly.devices import build_accelerator, resolve_device, resolve_dtypes
 from raftdiff.assembly.prompts import build_prompts, resolve_with_prompts
@@ -13,7 +12,7 @@ from raftdiff.assembly.resolve import create_algorithm, resolve
 from raftdiff.assembly.triggers import resolve_triggers
 from raftdiff.config.comparison import CompareConfig, load_compare_config
 from raftdiff.config.loading import diff_configs, has_earlier_format, keep_default_rounds, load_saved_config
-from raftdiff.config.open_settings import fill_open_settings
+from raftdiff.config.open_settings import BASE_MODEL_SETTINGS, GPU_SETTINGS, fill_open_settings, reopen_settings
 from raftdiff.config.paths import expand_path
 from raftdiff.config.schema import RunConfig
 from raftdiff.config.triggers import close_triggers
@@ -22,6 +21,7 @@ from raftdiff.core.reward import Reward
 from raftdiff.loop.folder.fingerprints import check_same_evaluation
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.loop.run import Run
+from raftdiff.planning.build import build
 from raftdiff.reporting.comparison import write_results
 from raftdiff.reporting.comparison_report import write_comparison_report
 from raftdiff.reporting.outcomes import Comparison, RunOutcome, read_outcome, summarize_methods
@@ -82,6 +82,8 @@ def compare_methods(
     for method, given_config in runs:
         given_config = keep_default_rounds(given_config)
         device = resolve_device(given_config, build_accelerator(given_config))
+        if outcomes and device.type == "cuda":
+            given_config = _share_quantization(given_config, outcomes[0].config)
         resolved, _, _ = resolve_with_prompts(given_config, allow_code=allow_code)
         run_config = resolve_dtypes(resolved, device)  # as it is saved
         saved_path = run_config.paths.config
@@ -89,7 +91,7 @@ def compare_methods(
         if has_earlier_format(run_config.paths):
             raise ResumeError(f"{run_config.folder} holds a run of an earlier version; give the comparison a new name")
         saved_config = load_saved_config(saved_path) if is_started else run_config
-        if changes := diff_configs(saved_config, run_config):
+        if changes := diff_configs(_ignore_speed_settings(saved_config), _ignore_speed_settings(run_config)):
             raise ResumeError(
                 f"{run_config.folder} holds a run with other settings ({', '.join(changes)}); give the comparison a "
                 "new name"
@@ -105,12 +107,25 @@ def compare_methods(
                 except Interrupted as interrupted:
                     message = f"{run_config.folder} is not finished: the same command resumes it"
                     raise Interrupted(interrupted.signum, message) from None
-        outcomes.append(read_outcome(method, run_config))
+        outcomes.append(read_outcome(method, resolve_dtypes(resolved, device)))
 
     comparison = Comparison(config=config, methods=summarize_methods(outcomes), outcomes=outcomes)
     write_results(config.folder, comparison.methods)
     write_comparison_report(comparison)
     return comparison
+
+
+def _share_quantization(config: RunConfig, first: RunConfig) -> RunConfig:
+    """Load the model as the first run did, although this method may need more or less memory."""
+    if config.model.base != first.model.base or config.adapter.method != "lora":
+        return config
+    return fill_open_settings(config, {"model.quantization": first.model.quantization or "none"})
+
+
+def _ignore_speed_settings(config: RunConfig) -> RunConfig:
+    """Reopen the settings that may follow the GPU, and change results only by rounding."""
+    kept = BASE_MODEL_SETTINGS if config.model.quantization else set()
+    return reopen_settings(config, {*GPU_SETTINGS, "model.compile"} - kept)
 
 
 def _share_triggers(runs: Sequence[tuple[str, RunConfig]], *, allow_code: bool) -> list[tuple[str, RunConfig]]:
@@ -172,6 +187,7 @@ def _reuse_base_samples(finished: Sequence[RunOutcome], run: Run) -> None:
 
 def _get_evaluation_settings(config: RunConfig) -> tuple[object, ...]:
     """Return the settings that the base model's evaluation samples and their scores depend on."""
+    config = _ignore_speed_settings(config)
     sampling = config.sampling.model_dump(exclude={"samples_per_prompt", "rollout_steps"})
     evaluation = config.evaluation.model_dump(exclude={"every", "held_out_rewards"})
     scorers = (*config.rewards, *config.evaluation.held_out_rewards)

@@ -10,7 +10,6 @@ from numbers import Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast, overload
 
-from raftdiff.assembly.build import build
 from raftdiff.assembly.devices import get_default_device
 from raftdiff.assembly.prompts import build_prompts
 from raftdiff.assembly.rewards import assign_reward_names, list_weighted_rewards
@@ -30,6 +29,7 @@ from raftdiff.loop.folder.checkpointing import load_export_adapter
 from raftdiff.loop.folder.fingerprints import check_same_examples, check_same_initial_lora
 from raftdiff.loop.folder.initial_lora import restore_initial_lora
 from raftdiff.loop.run import Run
+from raftdiff.planning.build import build
 from raftdiff.reporting.cautions import add_cautions
 from raftdiff.reporting.run_record import read_run_record
 from raftdiff.reporting.strengths import StrengthComparison

@@ -19,6 +19,7 @@ from raftdiff import plan_run
 from raftdiff.assembly.checks import check_run
 from raftdiff.assembly.resolve import resolve
 from raftdiff.config.loading import list_presets, load_preset
+from raftdiff.config.open_settings import GPU_SETTINGS, list_open_gpu_settings
 from raftdiff.config.schema import RunConfig
 from raftdiff.data.prompts import load_packaged_prompts
 from raftdiff.pipelines.diffusion.loading import load_pipeline
@@ -96,7 +97,8 @@ def test_preset_leaves_the_recipe_to_the_defaults(name: str):
     preset = load_preset(name)
     default = RunConfig()
     assert (preset.adapter, preset.algorithm.options) == (default.adapter, {})
-    assert preset.training.model_copy(update={"micro_batch_size": None}) == default.training
+    assert preset.training == default.training
+    assert name == "demo" or list_open_gpu_settings(preset) == set(GPU_SETTINGS)
     preset = resolve(preset)
     measured = recipe.configure("unet-counting", "raft", seed=0, output=Path())
     assert preset.sampling.samples_per_prompt == measured.sampling.samples_per_prompt
@@ -135,8 +137,8 @@ def test_single_file_checkpoint_replaces_preset_model(name: str, tmp_path: Path,
     write_checkpoint(pipeline, tmp_path / "mine.safetensors")
     TINY[name]().save_pretrained(tmp_path / "published")
     changes = {"path": str(tmp_path / "mine.safetensors"), "config": str(tmp_path / "published"), "device": "cpu"}
-    if load_preset(name).model.quantization == "nf4":  # which needs a GPU
-        changes["quantization"] = None
+    if name.startswith("zimage"):  # as on a small GPU
+        changes["quantization"] = "int8"
     loaded = load_pipeline(load_preset(name).model.model_copy(update=changes))
     assert "not used" not in caplog.text
     for part in (part for part in pipeline.components if isinstance(getattr(pipeline, part), torch.nn.Module)):

@@ -8,16 +8,17 @@ from typing import Any
 
 import pytest
 import torch
-from diffusers import UNet2DConditionModel
 from safetensors import safe_open
 from torch._dynamo.utils import counters
 
 from raftdiff.assembly.build import build_policy
 from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.errors import ConfigError
+from raftdiff.core.types import Prompt
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.pipelines.diffusion.optimization import compile_denoiser, to_channels_last
+from raftdiff.pipelines.diffusion.optimization import compile_denoiser, compile_sampling, to_channels_last
 from raftdiff.pipelines.lora.hashing import hash_base_weights
+from raftdiff.runtime import _compat
 from raftdiff.runtime.processes.sharding import is_sharded, shard_model
 from support.compiler import use_compile_backend
 from support.gpu import GPU, needs_gpu
@@ -29,7 +30,7 @@ from support.tiny_runs import ADAPTER_FILE, RecordingDisplay, make_pipeline_run,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("family", ["sd-eps", "sd3"])  # with repeated blocks, and without
+@pytest.mark.parametrize("family", ["sd-eps", "sd3"])  # diffusers lists the repeated blocks of only the first
 def test_compiled_denoiser_predicts_trains_and_exports_like_eager(family: str, tmp_path: Path):
     plain, policy = make_policy(family), make_policy(family)
     perturb_adapter(plain), perturb_adapter(policy)
@@ -55,17 +56,44 @@ def read_exported_names(policy: Any, folder: Path) -> set[str]:
 
 
 @pytest.mark.integration
-def test_denoiser_is_compiled_with_its_lora(monkeypatch):
-    seen: list[int] = []
+@pytest.mark.parametrize(("family", "block"), [("sd-eps", "BasicTransformerBlock"), ("sd3", "JointTransformerBlock")])
+def test_blocks_are_compiled_with_their_lora(family: str, block: str, monkeypatch):
     use_compile_backend(monkeypatch, "eager")
-    monkeypatch.setattr(
-        UNet2DConditionModel,
-        "compile_repeated_blocks",
-        lambda unet: seen.append(sum("lora_" in n for n, _ in unet.named_parameters())),
-    )
-    build_policy(RunConfig(model={"compile": True}), build("sd-eps"))
-    build_policy(RunConfig(), build("sd-eps"))
-    assert len(seen) == 1 and seen[0] > 0
+
+    def list_compiled(config: RunConfig) -> list[torch.nn.Module]:
+        denoiser = build_policy(config, build(family)).denoiser
+        return [module for module in denoiser.modules() if _compat.is_compiled_in_place(module)]
+
+    compiled = list_compiled(RunConfig(model={"compile": True}))
+    assert {type(module).__name__ for module in compiled} == {block}
+    assert any("lora_" in name for name, _ in compiled[0].named_parameters())
+    assert list_compiled(RunConfig()) == []
+
+
+@pytest.mark.integration
+def test_compiled_sampling_takes_only_full_batches_and_gives_the_same_images(monkeypatch):
+    calls = []
+
+    def backend(graph: torch.fx.GraphModule, inputs: object) -> Any:
+        def call(*args: object) -> Any:
+            calls.append(graph)
+            return graph(*args)
+
+        return call
+
+    use_compile_backend(monkeypatch, backend)
+    plain, policy = make_policy("sd3"), make_policy("sd3")
+    perturb_adapter(plain), perturb_adapter(policy)
+    compile_sampling(policy.denoiser, batch_size=4)
+    prompts = [Prompt(text="a b")] * 4
+    for sample, expected in zip(policy.sample(prompts, range(4)), plain.sample(prompts, range(4)), strict=True):
+        torch.testing.assert_close(sample.latents, expected.latents, atol=1e-5, rtol=0)
+    assert calls
+
+    calls.clear()
+    samples = policy.sample(prompts[:2], range(2)) * 4
+    policy.per_sample_loss(samples, policy.draw_noise(samples, torch.Generator())).sum().backward()
+    assert not calls
 
 
 @pytest.mark.slow

@@ -103,7 +103,7 @@ def test_batch_shares_the_merge_of_a_lora():
 
 def test_times_match_hand_computed_values():
     gpu = replace(find_gpu("RTX 4090"), flops_per_s=1, efficiency=1)
-    seconds_by_pass = {"sampling": 2, "training": 7, "merged": 5, "reference": 3, "decoding": 11}
+    seconds_by_pass = {"sampling": 2, "training": 7, "reference": 3, "decoding": 11}
     costs = {name: PassCost(kernels=[Kernel(flops, 0, False)], peak=0) for name, flops in seconds_by_pass.items()}
     sizes = {"trained_parameters": 1, "num_pixels": 2_000_000, "num_tile_pixels": 1, "num_latent_values": 1}
     profile = ModelProfile(components={}, is_unet=True, num_decodes_with_gradients=3, **sizes, **costs)
@@ -111,28 +111,31 @@ def test_times_match_hand_computed_values():
         "model": {"path": SDXL, "gradient_checkpointing": True},
         "rewards": ["jpeg", "image-stats"],  # without models
         "sampling": {"batch_size": 4},
-        "training": {"optimizer": "adamw"},
+        "training": {"optimizer": "adamw", "micro_batch_size": 8},
         "evaluation": {"held_out_rewards": [{"name": "jpeg", "label": "size"}]},
     }
     config = parse_config(settings, where="test")
     host = HostCosts(write=20, store=1, read=2, resize=3, signature=4, tracker=5)
     estimate = ResourceEstimate(config=config, algorithm=build_algorithm(config), profile=profile, host=host)
     assert estimate.seconds(gpu, {"sample": 10, "evaluate": 20, "train": 4, "log-ratio": 2, "judge": 8}) == {
-        "sample": 2 * 20 + 2 * 1,  # writing two megapixels takes longer than the GPU's 10 * 2 + 11
-        "score": 2 * (2 + 2 * 3),
-        "train": 3 * 7 + (5 + 3) / 2,  # the loser of a pair takes a pass of the old policy and one of the reference
-        "evaluate": 20 * 2 + 11 + 2 * (1 + 2 + 3 * 3 + 4),
+        "sample": 2 * 20,  # writing two megapixels takes longer than the GPU's 10 * 2 + 11
+        "score": 0,
+        "train": 3 * 7 + (7 + 3) / 2,  # the loser of a pair takes a pass of the old policy and one of the reference
+        "evaluate": 20 * 2 + 11 + 2 * (1 + 2 + 4),
         "log-ratio": 7 + 3,
         "judge": 8 * 7,
     }
-    assert estimate.pass_seconds(gpu) == {"train": 5, "curvature": 7, "drift": 7}
-    assert estimate.fixed_seconds == {"sample": 4 * 2 * 20, "evaluate": 4 * 2 * 20 + 2 * 5, "final": 2 * 4 * 2 * 20}
+    assert estimate.pass_seconds(gpu) == {"train": 7, "curvature": 7, "drift": 7}
+    assert estimate.fixed_seconds == {"evaluate": 4 * 2 * 20 + 2 * 5, "final": 2 * 4 * 2 * 20}
 
     check = RewardConfig(name="clip", options={"model": PROMPT_CHECK_MODELS[0]})
     checked = replace(estimate, host=replace(host, prompt_check=6), prompt_check=check)
     passes = {"sample": 10, "evaluate": 20, "train": 4}
-    assert checked.seconds(gpu, passes)["evaluate"] == estimate.seconds(gpu, passes)["evaluate"] + 6 + 2 * 3
-    assert checked.weights == estimate.weights  # it stays on the CPU
+    unchecked_s = estimate.seconds(gpu, passes)["evaluate"]
+    assert checked.seconds(replace(gpu, memory=8e9), passes)["evaluate"] == unchecked_s + 6 + 2 * 3  # on the CPU
+    assert checked.memory(8e9) == estimate.memory(8e9)
+    assert checked.seconds(gpu, passes)["evaluate"] == unchecked_s
+    assert checked.memory(24e9)["score"] - estimate.memory(24e9)["score"] == pytest.approx(4 * 203e6)
     assert checked.host_memory(24e9) - estimate.host_memory(24e9) == pytest.approx(4 * 203e6)
     assert checked.disk["model"] - estimate.disk["model"] == pytest.approx(4 * 203e6)
 
@@ -235,8 +238,7 @@ def test_plan_counts_merged_lora():
     ratio = merged.profile.sampling.seconds(*rates, num_rows) / unmerged.profile.sampling.seconds(*rates, num_rows)
     assert 0.8 < ratio < 0.95
     profile = merged.profile
-    assert profile.reference.seconds(*rates) < profile.merged.seconds(*rates) < profile.training.seconds(*rates)
-    assert unmerged.profile.merged == unmerged.profile.training
+    assert profile.reference.seconds(*rates) < profile.training.seconds(*rates)
 
 
 @pytest.mark.slow
@@ -312,7 +314,7 @@ def sd3_estimate() -> ResourceEstimate:
     config = load_preset("sd3-pickscore")
     found = estimate_resources(config, build_algorithm(config))
     assert found is not None
-    return found
+    return found.with_settings({"model.offload": "components", "model.gradient_checkpointing": True})
 
 
 @pytest.mark.slow
@@ -331,23 +333,6 @@ def test_batch_of_eight_is_split_evenly_into_micro_batches_that_fit(sd3_estimate
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("gpu", "savers"),
-    [
-        ("RTX 3060", {"gradient_checkpointing", "vae_slicing"}),
-        ("RTX 4090", {"gradient_checkpointing"}),
-        ("H100", set()),
-    ],
-)
-def test_plan_turns_on_the_memory_savers_that_sdxl_needs(gpu, savers):
-    settings = {"model": SDXL, "prompts": ["a fox"], "rewards": "pickscore", "sampling": {"guidance_scale": 5}}
-    config = parse_config(settings, where="test")
-    plan = build_static_plan(resolve(config), build_algorithm(config), find_gpu(gpu))
-    assert plan.config.model.model_dump(exclude_defaults=True).keys() == {"path", *savers}
-    assert plan.speed.peak_bytes < plan.speed.memory
-
-
-@pytest.mark.slow
 def test_disk_counts_downloads_of_rewards(sd3_estimate):
     # The published files of SD 3.5 medium, PickScore and HPS v2.1.
     assert sd3_estimate.disk["model"] == pytest.approx(16e9 + 3.9e9 + 2.0e9, rel=0.03)
@@ -359,7 +344,7 @@ def test_host_memory_includes_checkpoint_of_full_fine_tune(sd3_estimate):
     profile = replace(sd3_estimate.profile, trained_parameters=parameters)
     config = resolve(sd3_estimate.config.model_copy(update={"adapter": AdapterConfig(method="full")}))
     estimate = replace(sd3_estimate, config=config, profile=profile)
-    estimate = estimate.with_model_settings({"offload": "none"})
+    estimate = estimate.with_settings({"model.offload": "none"})
     # The weights, two moments, the EMA and the weights from the start of the round, all in fp32.
     assert estimate.host_memory(80e9) == pytest.approx(PROCESS_BYTES + 5 * 4 * parameters)
 

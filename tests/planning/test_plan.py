@@ -423,7 +423,7 @@ def test_time_includes_swapping_rewards_and_saving_weights(tmp_path):
     speed = PerformanceEstimate(seconds=each, swap_seconds=0.5, parameters=1, source="", disk=disk)
     made = replace(plan(make_tiny_config(tmp_path)), speed=speed)
     # two rounds and three evaluations are scored; four checkpoints, two LoRAs and the export are saved
-    assert made.overhead_seconds == {"swap": 2.5, "save": 19.0, "report": 0}
+    assert made.overhead_seconds == {"compile": 0, "swap": 2.5, "save": 19.0, "report": 0}
     assert made.total_seconds == 21.5
 
 

@@ -44,6 +44,7 @@ PRIVATE_NAMES = [
     "torch._dynamo.config.recompile_limit",
     "torch.cpu._is_avx512_bf16_supported",
     "torch.nn.Conv2d._conv_forward",
+    "torch.nn.Module._call_impl",
     "torch.nn.Module._compiled_call_impl",
     "torch._subclasses.fake_tensor.FakeTensorMode",
     "torch.nn.Module.add_module._modules",

@@ -1,4 +1,4 @@
-"""Write the tables of docs/gpu.md: memory as the dry run has simulated it, and times as `raftdiff plan` computes them.
+"""Write the tables of docs/gpu.md: what fits in the dry run, and what `raftdiff plan` computes for the presets.
 
     .venv/bin/python -m tools.docs.make_plans
 
@@ -64,24 +64,20 @@ def complete_preset(name: str, folder: Path) -> RunConfig:
 
 
 def presets_table(results: dict[str, Any]) -> str:
-    """The simulated memory of each preset, and its time as `raftdiff plan --preset NAME --gpu GPU` computes it."""
-    rows = [["Preset", "GPU memory", "Host memory", "Updates", *GPUS]]
+    """The memory and the time of each preset, as `raftdiff plan --preset NAME --gpu GPU` computes them."""
+    gpus = [*GPUS, "H200"]
+    rows = [["Preset", "GPU memory", "Host memory", "Updates", *gpus]]
     for name in large_presets():
         with TemporaryDirectory() as folder:
             config = complete_preset(name, Path(folder))
-            plans = {gpu: plan_run(config, gpu=gpu) for gpu in GPUS}
+            first = gpus.index(results["presets"][name]["smallest_gpu"])
+            plans = [plan_run(config, gpu=gpu) for gpu in gpus[first:]]
 
-        simulated = results["presets"][name]
-        row = [
-            f"`{name}`",
-            f"{simulated['gpu_gb']:.0f} GB",
-            f"{simulated['host_gb']:.0f} GB",
-            f"{plans[GPUS[0]].num_updates:,}",
-        ]
-        for gpu, plan in plans.items():
-            fits = GPUS.index(gpu) >= GPUS.index(simulated["smallest_gpu"])
-            row.append(format_time(plan.total_seconds) if fits else "too small")
-        rows.append(row)
+        speed = plans[0].speed
+        assert speed is not None
+        memory = [f"{speed.peak_bytes / 1e9:.0f} GB", f"{speed.host_bytes / 1e9:.0f} GB"]
+        times = ["too small"] * first + [format_time(plan.total_seconds) for plan in plans]
+        rows.append([f"`{name}`", *memory, f"{plans[0].num_updates:,}", *times])
     return markdown_table(rows)
 
 

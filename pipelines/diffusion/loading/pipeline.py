@@ -31,6 +31,7 @@ from raftdiff.core.errors import ConfigError, MissingExtraError, RaftdiffError, 
 from raftdiff.core.policy import Kwargs
 from raftdiff.core.registry import model_path
 from raftdiff.pipelines.diffusion.families import check_fp16_supported
+from raftdiff.pipelines.diffusion.memory_savers import fits_on_device, offload_components
 from raftdiff.pipelines.diffusion.modular import wrap_modular
 from raftdiff.pipelines.lora.apply import load_lora, read_changes
 from raftdiff.pipelines.lora.files import read_shapes
@@ -41,6 +42,7 @@ from raftdiff.pipelines.pipeline_utils import (
     read_model_index,
 )
 from raftdiff.pipelines.quantization import (
+    UNQUANTIZED,
     build_pipeline_quantization,
     build_quantization_config,
     check_quantization,
@@ -82,7 +84,8 @@ def load_pipeline(model: ModelConfig, device: str = "cpu") -> DiffusionPipeline:
         device: the device to use if `model.device` is `auto`.
 
     Returns:
-        The pipeline. With `model.offload: components`, only its denoiser is moved to the device.
+        The pipeline. With `model.offload: components`, only its denoiser is moved to the device. `auto` offloads
+        the other components if they do not fit beside it.
 
     Raises:
         WeightsError: a file or folder is missing, incomplete, not in safetensors, or made for another model.
@@ -141,7 +144,9 @@ def load_pipeline(model: ModelConfig, device: str = "cpu") -> DiffusionPipeline:
         _raise_load_error(error, model, path, config_path)
 
     denoiser = get_denoiser(pipeline)
-    if model.offload == "components" and denoiser is not None:
+    is_open = model.offload == "auto" and model.quantization in UNQUANTIZED and denoiser is not None
+    must_offload = is_open and not fits_on_device(pipeline, torch.device(device))
+    if must_offload or (model.offload == "components" and denoiser is not None):
         denoiser.to(device)  # the other components may not fit beside it; `configure_pipeline` offloads them
     else:
         pipeline = pipeline.to(device)
@@ -149,6 +154,8 @@ def load_pipeline(model: ModelConfig, device: str = "cpu") -> DiffusionPipeline:
         load_lora(pipeline, lora.path, lora.weight)
     for embedding in model.embeddings:
         _load_textual_inversion(pipeline, embedding)
+    if must_offload:
+        offload_components(pipeline, torch.device(device))
     return pipeline
 
 

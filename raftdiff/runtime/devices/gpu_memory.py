@@ -20,10 +20,11 @@ def get_available_memory(device: torch.device, *, loaded_bytes: float = 0) -> fl
         device: an NVIDIA GPU.
         loaded_bytes: the size of the run's own weights that are on the GPU already.
     """
-    free, total = torch.cuda.mem_get_info(device)
-    limit = total * torch.cuda.get_per_process_memory_fraction(device)
-    for_torch = min(free + torch.cuda.memory_reserved(device), limit)
-    return min(total, for_torch - torch.cuda.memory_allocated(device) + loaded_bytes + CUDA_CONTEXT_BYTES)
+    index = _get_index(device)
+    free, total = torch.cuda.mem_get_info(index)
+    limit = total * torch.cuda.get_per_process_memory_fraction(index)
+    for_torch = min(free + torch.cuda.memory_reserved(index), limit)
+    return min(total, for_torch - torch.cuda.memory_allocated(index) + loaded_bytes + CUDA_CONTEXT_BYTES)
 
 
 def spills_into_ram() -> bool:
@@ -35,7 +36,11 @@ def prevent_spilling(device: torch.device) -> None:
     """Limit torch to the free memory of a GPU that would spill, so that a batch fails and is halved instead."""
     if device.type != "cuda" or not spills_into_ram():
         return
-    index = torch.cuda.current_device() if device.index is None else device.index
+    index = _get_index(device)
     free, total = torch.cuda.mem_get_info(index)
     fraction = max(0.0, free + torch.cuda.memory_reserved(index) - SPILL_MARGIN_BYTES) / total
     torch.cuda.set_per_process_memory_fraction(min(fraction, torch.cuda.get_per_process_memory_fraction(index)), index)
+
+
+def _get_index(device: torch.device) -> int:
+    return torch.cuda.current_device() if device.index is None else device.index

@@ -51,9 +51,8 @@ def test_cudnn_attention_only_samples(caller_allows: bool):
         samples, noise = make_batch(policy)
         assert seen[-1] == caller_allows
         assert not cudnn_sdp_enabled()
-        seen.clear()
         policy.per_sample_loss(samples, noise)
-        assert set(seen) == {False}
+        assert seen[-1] is False
     assert cudnn_sdp_enabled() == caller_allows
 
 

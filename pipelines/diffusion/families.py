@@ -10,6 +10,7 @@ What can only be measured, such as whether a pipeline takes a timestep for each 
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
@@ -142,13 +143,22 @@ FAMILIES: dict[str, dict[str, Any]] = {
 """The fields of `Family` that a pipeline class sets, by the name of the class. Its subclasses inherit them."""
 
 
+FP16_OVERFLOWS = {
+    "Z-Image": "ZImage",  # github.com/Tongyi-MAI/Z-Image, issues 14 and 15
+    "Anima": "Anima(?!te)",  # github.com/kohya-ss/sd-scripts, issue 2274
+    "Qwen-Image": "QwenImage",  # ComfyUI excludes fp16 for it
+}
+"""The models that overflow in fp16, each with a pattern for the start of its classes' names."""
+
+
 def check_fp16_supported(class_name: str) -> None:
     """Raise ConfigError if a pipeline or denoiser of this class overflows in fp16."""
-    if class_name.startswith("ZImage"):  # github.com/Tongyi-MAI/Z-Image, issues 14 and 15
-        raise ConfigError(
-            "Z-Image gives NaN in fp16, the default on a GPU without bf16 such as a T4: use another GPU or model, or "
-            "set model.dtype and training.precision to bf16, which such a GPU emulates slowly"
-        )
+    for model, pattern in FP16_OVERFLOWS.items():
+        if re.match(pattern, class_name):
+            raise ConfigError(
+                f"{model} gives NaN in fp16, the default on a GPU without bf16 such as a T4: use another GPU or model, "
+                "or set model.dtype and training.precision to bf16, which such a GPU emulates slowly"
+            )
 
 
 def get_family(pipeline: Any) -> Family:

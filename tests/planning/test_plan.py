@@ -551,8 +551,11 @@ def test_command_accepts_train_overrides(tmp_path, monkeypatch):
     assert "algorithm ppo" in ppo and "only TextPolicy" in ppo
 
 
-@pytest.mark.parametrize("path", ["Tongyi-MAI/Z-Image", "Tongyi-MAI/Z-Image-Turbo"])
-def test_plan_refuses_z_image_on_a_gpu_without_bf16(path):
+@pytest.mark.parametrize(
+    "path",
+    ["Tongyi-MAI/Z-Image", "Tongyi-MAI/Z-Image-Turbo", "Qwen/Qwen-Image", "circlestone-labs/Anima-Base-v1.0-Diffusers"],
+)
+def test_plan_refuses_models_that_overflow_in_fp16_on_a_gpu_without_bf16(path):
     sampling = {"num_inference_steps": 8, "guidance_scale": 1}
     with pytest.raises(ConfigError, match="NaN in fp16"):
         plan_run(RunConfig(model={"path": path}, sampling=sampling), gpu="T4")

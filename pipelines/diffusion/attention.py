@@ -9,7 +9,7 @@ from diffusers.models import attention_processor as processors
 from raftdiff.core.commands import format_pip_install
 from raftdiff.core.errors import ConfigError, MissingExtraError, UnsupportedDeviceError, truncate
 from raftdiff.runtime import _compat
-from raftdiff.runtime.devices.xformers_setup import prepare_xformers
+from raftdiff.runtime.devices.xformers_setup import INSTALL_XFORMERS, prepare_xformers
 
 from .xformers_compat import patch_xformers
 
@@ -61,10 +61,9 @@ def set_attention(denoiser: ModelMixin, backend: str, device: torch.device) -> N
         else:
             denoiser.enable_xformers_memory_efficient_attention()
     except Exception as error:  # import errors, missing kernels, incompatible versions
-        package = {"xformers": "'raftdiff[xformers]'", "flash": "flash-attn"}[backend]
+        remedy = INSTALL_XFORMERS if backend == "xformers" else format_pip_install("flash-attn")
         raise MissingExtraError(
-            f"{setting} cannot be used here ({truncate(str(error), 200)}); {format_pip_install(package)}, or set it "
-            "to sdpa"
+            f"{setting} cannot be used here ({truncate(str(error), 200)}); {remedy}, or set it to sdpa"
         ) from error
 
 

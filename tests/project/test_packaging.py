@@ -210,7 +210,7 @@ def test_core_and_test_dependencies_are_pinned_within_bounds():
 def test_only_xformers_extra_has_upper_bounds():
     groups = read_requirements()
     bounded = {r for group in groups.values() for r in group if {s.operator for s in r.specifier} != {">="}}
-    assert bounded == set(groups["xformers"])
+    assert bounded == {r for r in groups["xformers"] if "win32" not in str(r.marker)}
 
 
 @pytest.mark.parametrize(
@@ -218,8 +218,17 @@ def test_only_xformers_extra_has_upper_bounds():
     [("xformers", "xformers", "0.0.36"), ("xformers", "diffusers", "0.46.0"), ("s3", "s3fs", "0.4.2")],
 )
 def test_extras_exclude_releases_that_do_not_work(extra, name, version):
-    (requirement,) = [requirement for requirement in read_requirements()[extra] if requirement.name == name]
-    assert not requirement.specifier.contains(version)
+    assert not find_requirement(extra, name, "linux").specifier.contains(version)
+
+
+def test_xformers_extra_keeps_the_release_that_runs_on_windows():
+    assert find_requirement("xformers", "xformers", "win32").specifier.contains("0.0.36")
+
+
+def find_requirement(extra, name, platform):
+    named = [r for r in read_requirements()[extra] if r.name == name]
+    (requirement,) = [r for r in named if not r.marker or r.marker.evaluate({"sys_platform": platform})]
+    return requirement
 
 
 def test_auto_pipelines_import_with_pinned_versions():

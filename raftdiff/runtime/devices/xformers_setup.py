@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import sys
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
@@ -14,6 +15,8 @@ if TYPE_CHECKING:
     import torch
 
 INSTALL_XFORMERS = format_pip_install("raftdiff[xformers]")
+if sys.platform == "win32":  # its kernels are in mslk, which only PyTorch's index has
+    INSTALL_XFORMERS += ", then install mslk from PyTorch's index (docs/gpu.md#xformers)"
 
 
 def check_xformers_import() -> None:

@@ -22,7 +22,7 @@ def plan_preset(name: str, gpu: str, settings: dict[str, object] | None = None) 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("gpu", "offload", "checkpoints", "slices", "batch_size"),
-    [("RTX 3060", "stages", True, True, 8), ("L40S", "none", False, False, 8), ("B200", "none", False, False, 8)],
+    [("RTX 3060", "stages", True, True, 8), ("L40S", "none", False, False, 8), ("H200", "none", False, False, 8)],
 )
 def test_sdxl_follows_the_gpu(gpu: str, offload: str, checkpoints: bool, slices: bool, batch_size: int):
     plan = plan_preset("sdxl-taste", gpu)

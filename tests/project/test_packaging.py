@@ -203,6 +203,8 @@ def test_core_and_test_dependencies_are_pinned_within_bounds():
         name = canonicalize_name(requirement.name)
         if name == "setuptools":  # the build backend, which pip fetches apart from the constraints
             continue
+        if requirement.marker and not requirement.marker.evaluate({"sys_platform": "linux"}):  # the pins are Linux's
+            continue
         assert name in pinned, f"constraints.txt lacks {name}"
         assert requirement.specifier.contains(pinned[name]), f"{requirement} excludes {name}=={pinned[name]}"
 

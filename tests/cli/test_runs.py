@@ -128,7 +128,10 @@ def test_invalid_setting_exits_with_code_2(write_run_config, changes, message):
         (["--rewards={name: jpeg, options: {qualty: 3}}"], "jpeg has no option 'qualty'; did you mean 'quality'?"),
         (["--algorithm=reward-gradient", "--rewards=jpeg"], "follows the gradient of its rewards, and jpeg has none"),
         (["--adapter.init-from=./nothing", "--adapter.rank=null"], "nothing: there is no such file or folder"),
-        (["--model.quantization=int8"], "int8 saves memory only with model.gradient_checkpointing: true"),
+        (
+            ["--model.quantization=int8", "--model.gradient_checkpointing=false"],
+            "int8 saves memory only with model.gradient_checkpointing: true",
+        ),
         (["--model.path=./nothing", "--sampling.guidance-scale=null"], "'./nothing': there is no such folder"),
         (["--model.path=./nothing", "--model.modality=text"], "'./nothing': there is no such folder"),
     ],

@@ -296,7 +296,7 @@ def test_unsupported_settings_are_rejected_before_weights_load(tmp_path: Path):
         r"run\.yaml: model\.quantization: quantized weights cannot be trained; set adapter\.method: lora"
     ):
         parse_config({"model": {"quantization": "nf4"}, "adapter": {"method": "full"}}, where="run.yaml")
-    int8 = {"quantization": "int8", "path": "nowhere"}
+    int8 = {"quantization": "int8", "gradient_checkpointing": False, "path": "nowhere"}
     rewards = {"redness": FunctionReward(redness, "redness")}
     with raises_one_line(r"model\.quantization: int8 saves memory only with model\.gradient_checkpointing: true.*"):
         build(make_tiny_config(tmp_path, model=int8), rewards=rewards)

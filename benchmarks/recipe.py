@@ -25,7 +25,8 @@ import torch
 
 from raftdiff.config.comparison import load_compare_config, merge_settings
 from raftdiff.config.loading import PRESETS_DIR, load_preset, parse_config
-from raftdiff.config.schema import RunConfig
+from raftdiff.config.recipes import SMALL_ROUNDS
+from raftdiff.config.schema import AUTO, RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import DifferentiableReward
 from raftdiff.core.types import Sample
@@ -39,8 +40,8 @@ from .models import describe_model
 from .student import STUDENT_STEPS
 
 TOY_MODELS = ("unet", "transformer")
-TASKS = {"left": 3072, "rating": 3072, "noise": 3072, "easy": 512, "counting": 1536}
-"""The number of training images of each task."""
+TASKS = {"left": 0, "rating": 0, "noise": 0, "easy": 512, "counting": 0}
+"""The number of training images of each task, or 0 to train until the run has converged."""
 CASES = [*(f"{model}-{task}" for task in TASKS for model in TOY_MODELS), "votes", "student"]
 ALGORITHMS = {
     "unet-easy": ["raft", "reward-gradient", "dpo", "rest", "policy-gradient", "nft"],
@@ -56,7 +57,7 @@ COUNTING_PROMPTS = "shapes:count/240"
 HELD_OUT_COUNTING_PROMPTS = "shapes:count/96/5"
 BEST_OF = 8  # the held-out seeds of a taste
 COLUMNS = ["case", "algorithm", "gain, by seed", "mean", "in stds", "judge", "right", f"base, best of {BEST_OF}"]
-COLUMNS += ["diversity", "verdicts", "passes", "CPU seconds", "rounds near the target drift"]
+COLUMNS += ["diversity", "rounds", "verdicts", "passes", "CPU seconds", "rounds near the target drift"]
 FULLY_RIGHT = "fully-right"
 # By case or task, in their own units. Other cases report the combined reward.
 GAIN_METRICS = {
@@ -137,8 +138,8 @@ def describe_cell(model: str, task: str, output: Path, images: int = 0, round_im
     settings = describe_task(task) | {"model": describe_model(model, output)}
     round_images = round_images or ROUND_IMAGES
     settings["prompts"]["per_round"] = round_images // settings["sampling"]["samples_per_prompt"]
-    settings["rounds"] = math.ceil((images or TASKS[task]) / round_images)
-    settings["evaluation"]["every"] = settings["rounds"]
+    settings["rounds"] = math.ceil((images or TASKS[task]) / round_images) or AUTO
+    settings["evaluation"]["every"] = SMALL_ROUNDS["rounds"] if settings["rounds"] == AUTO else settings["rounds"]
     return settings
 
 
@@ -255,6 +256,7 @@ def summarize(case: str, results: Sequence[Result]) -> list[str]:
         f"{judge_gain:+.3f}",
         *(format_right_images(metric, results) if FULLY_RIGHT in results[0].base[0].metrics else ["", ""]),
         f"{diversity:.0%}",
+        ", ".join(str(result.reports[-1].round) for result in results),
         ", ".join(result.verdict.kind for result in results),
         f"{mean(count_training_passes(result.reports) for result in results):,.0f}",
         f"{mean(read_cpu_seconds(result.folder) for result in results):.0f}",

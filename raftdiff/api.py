@@ -91,8 +91,8 @@ def align(
             name, so trl's `f(prompts, completions, **kwargs)` works too (docs/rewards.md#your-own-function).
         references: a folder of example images to resemble, or the settings of the section `references`. This adds
             `reference-similarity` to the rewards, and holds out some examples as a judge (docs/example-images.md).
-        rounds: number of rounds of sampling, scoring and training. By default, RAFT on images takes 48 rounds of about
-            64 images, as the presets do, and language models take 4 rounds of 256 texts (docs/recipe.md#rounds).
+        rounds: number of rounds of sampling, scoring and training. By default, RAFT on images takes rounds of about
+            64 images until it has converged, and language models take 4 rounds of 256 texts (docs/recipe.md#rounds).
         prompts_per_round: maximum number of prompts in each round; None for all. Rounds go through the whole list
             before any prompt repeats.
         held_out: prompts for evaluation. By default, a fifth of `prompts` is held out (8 to 48) if there are at

@@ -16,6 +16,7 @@ from raftdiff.app.workspace import Workspace
 from raftdiff.assembly.resolve import resolve
 from raftdiff.config.schema import AUTO
 from raftdiff.core.errors import ConfigError
+from raftdiff.loop.convergence import describe_convergence
 from raftdiff.loop.folder.migration import check_resumable
 from raftdiff.reporting.charts import draw_charts
 from raftdiff.reporting.images import view_pair
@@ -173,14 +174,18 @@ class LoraTab:
 
     def _check_can_improve(self, run: RunFolder) -> None:
         check_resumable(run.path)
-        if run.rounds_done < run.config.rounds and not (run.config.minutes or self.queue.was_stopped(run.name)):
+        can_continue = run.config.minutes or self.queue.was_stopped(run.name)
+        if run.rounds_done < run.config.rounds and not (can_continue or describe_convergence(run.config, run.reports)):
             raise ConfigError(f"{run.name} ended early, and would do so again; its log says why. Train a new LoRA")
 
 
 def _count_further_rounds(run: RunFolder) -> int:
-    """Return the number of rounds that a run began with."""
+    """Return the number of rounds that a run began with, or the least that it would take."""
     given = run.given_config
-    return given.rounds if given.rounds != AUTO else resolve(given).rounds
+    if given.rounds != AUTO:
+        return given.rounds
+    config = resolve(given)
+    return config.min_rounds or config.rounds
 
 
 def _get_version(run: RunFolder) -> object:

@@ -11,6 +11,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Literal, NamedTuple
 
+from raftdiff.config.formats import FORMAT_OF_0_9
 from raftdiff.config.loading import has_earlier_format
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError
@@ -181,7 +182,7 @@ def _exclude(prompts: Sequence[Prompt], excluded: Sequence[Prompt], key: Callabl
 
 def _has_trained_on_all(config: RunConfig, prompts: Sequence[Prompt]) -> bool:
     """Return whether a run has started without holding out any of its prompts, so that none can be held out now."""
-    if has_earlier_format(config.paths) and len(prompts) < EARLIER_MIN_PROMPTS_TO_SPLIT:
+    if has_earlier_format(config.paths, than=FORMAT_OF_0_9) and len(prompts) < EARLIER_MIN_PROMPTS_TO_SPLIT:
         return True
     return is_evaluated_on(config.folder, prompts)
 

@@ -67,7 +67,7 @@ def resume(args: Namespace, console: Console) -> None:
         config = reopen_settings(config, ["sampling.batch_size"])
     if args.rounds is not None:
         rounds = validate_settings(RunConfig, {"rounds": args.rounds}, where="command line").rounds
-        config = config.model_copy(update={"rounds": rounds})
+        config = config.model_copy(update={"rounds": rounds, "min_rounds": None})
     if args.minutes is not None:
         limit = None if args.minutes == math.inf else args.minutes
         minutes = validate_settings(RunConfig, {"minutes": limit}, where="command line").minutes

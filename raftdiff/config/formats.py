@@ -10,11 +10,12 @@ from raftdiff.core.errors import ConfigError, short_repr
 
 from .schema import AUTO, TrainingConfig, list_adamw_settings
 
-RUN_FORMAT = 5
+RUN_FORMAT = 6
 """The `format` in the config.yaml and given.yaml of a run, in its checkpoints, and in the files of `Learner.save`.
 
 Raise it if the recipe, the training state or the files of a run change their meaning, or if a setting is removed.
 0.7.0 wrote format 3, and 0.8.0 format 4."""
+FORMAT_OF_0_9 = 5  # it has the present settings and rewards, and differs only in the recipe and the training state
 MIN_RESUMABLE_FORMAT = 3  # earlier runs open, but had another evaluation and trained other layers
 
 REMOVED_SETTINGS = (
@@ -59,7 +60,7 @@ def migrate_settings(values: dict[str, Any], number: int) -> dict[str, str]:
     Returns:
         For each removed value that had an effect, a clause that names it and the reason, by its dotted key.
     """
-    if number == RUN_FORMAT:
+    if number >= FORMAT_OF_0_9:
         return {}
     algorithm = _get_value(values, "algorithm.name") or "raft"
     is_text = _get_value(values, "model.modality") == "text"
@@ -96,7 +97,7 @@ def keep_earlier_inputs(values: dict[str, Any], number: int) -> None:
         values: the content of a config.yaml, which is not validated yet.
         number: its format.
     """
-    if number > 4:
+    if number >= FORMAT_OF_0_9:
         return
     if _get_value(values, "adapter.init_from") and _get_value(values, "model.modality") != "text":
         values["adapter"]["drop_frozen_encoders"] = True

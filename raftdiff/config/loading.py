@@ -149,7 +149,8 @@ def has_open_batch_size(paths: RunPaths) -> bool:
 def keep_default_rounds(config: RunConfig) -> RunConfig:
     """Give the rounds that are `auto` the values that the run in `config.folder` has chosen, if there is one."""
     with suppress(ConfigError):  # resuming reports corrupt settings
-        return fill_open_settings(config, load_default_rounds(config.paths))
+        defaults = load_default_rounds(config.paths)
+        return fill_open_settings(config, defaults if config.rounds == AUTO else defaults | {"min_rounds": None})
     return config
 
 

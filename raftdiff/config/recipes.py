@@ -15,7 +15,7 @@ from typing import Any, cast
 from raftdiff.core.errors import ConfigError
 
 from .open_settings import fill_open_settings
-from .schema import BALANCE_REWARD, DEFAULT_COMBINE, RunConfig, list_adamw_settings, list_kfac_obstacles
+from .schema import AUTO, BALANCE_REWARD, DEFAULT_COMBINE, RunConfig, list_adamw_settings, list_kfac_obstacles
 
 Recipe = dict[str, Any]
 """Settings by dotted key. Each is a value, or a function that computes it from the `RunConfig`."""
@@ -78,8 +78,9 @@ def _count_steps_of_eight_images(config: RunConfig) -> int:
 
 # -- rounds. `Algorithm.takes_small_rounds` chooses between these two -------------------------------------------------
 
-SMALL_ROUNDS: Recipe = {  # 3,072 images, as a hard task needs
-    "rounds": 48,
+SMALL_ROUNDS: Recipe = {  # from 768 images for an easy task to 6,144 for a hard one
+    "rounds": 96,
+    "min_rounds": 12,
     "prompts.per_round": 16,
     "sampling.samples_per_prompt": 4,
     "evaluation.every": 12,
@@ -87,11 +88,14 @@ SMALL_ROUNDS: Recipe = {  # 3,072 images, as a hard task needs
 }
 LARGE_ROUNDS: Recipe = {
     "rounds": 4,
+    "min_rounds": None,
     "prompts.per_round": 32,
     "sampling.samples_per_prompt": 8,
     "evaluation.every": 1,
     "evaluation.num_interim_prompts": None,
 }
+TIMED_ROUNDS = 384  # at most, in a run that ends by its `minutes`
+BALANCE_ROUNDS = 48  # its reward depends on the other samples of a round, and so cannot show that it has converged
 # These two do not depend on the algorithm, so that all methods of a comparison are evaluated on the same samples.
 BATCH_SIZES = {"image": 4, "text": 8}
 MIN_EVALUATION_SAMPLES = {"image": 32, "text": 0}
@@ -115,11 +119,19 @@ def fill_rounds(
     rounds = LARGE_ROUNDS
     if small:
         rounds = SMALL_ROUNDS | {"sampling.samples_per_prompt": _count_samples_of_small_round(config, num_prompts)}
+        rounds |= _choose_length_of_small_rounds(config)
     min_samples = MIN_BALANCE_SAMPLES if _trains_balance(config) else MIN_EVALUATION_SAMPLES[modality]
     num_seeds = max(SEEDS_PER_PROMPT, math.ceil(min_samples / max(1, num_held_out)))
     num_seeds = min(num_seeds, config.evaluation.max_final_seeds or num_seeds)
     values = rounds | {"sampling.batch_size": BATCH_SIZES[modality], "evaluation.seeds_per_prompt": num_seeds}
     return fill_open_settings(config, values)
+
+
+def _choose_length_of_small_rounds(config: RunConfig) -> Recipe:
+    """Return the changes to `SMALL_ROUNDS`. A run takes all the rounds that it was given."""
+    if config.rounds != AUTO or _trains_balance(config):
+        return {"rounds": BALANCE_ROUNDS, "min_rounds": None}
+    return {"rounds": TIMED_ROUNDS} if config.minutes else {}
 
 
 def _count_samples_of_small_round(config: RunConfig, num_prompts: float) -> int:
@@ -158,8 +170,6 @@ CONTRASTIVE: Recipe = {
 }
 NATURAL_GRADIENT: Recipe = {
     "training.optimizer": "kfac",
-    # The penalty and the average make a run converge. Class shares would swing around their targets at constant steps.
-    "training.schedule": lambda config: "inverse-sqrt" if _trains_balance(config) else "constant",
     "training.ema_decay": 0.0,
     "training.target_drift": lambda config: min(KFAC_TARGET_DRIFT, _choose_target_drift(config)),
     "training.epochs": 1,

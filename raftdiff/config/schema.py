@@ -467,7 +467,7 @@ class TrainingConfig(BaseConfig):
     whole batch. It is halved if memory runs out."""
     schedule: Literal["constant", "linear", "cosine", "inverse-sqrt"] | None = None
     """Learning rate schedule over the whole run, after the warm-up. `inverse-sqrt` divides the rate by the square root
-    of the round number."""
+    of the round number; `kfac` first takes three full steps."""
     warmup_steps: Annotated[int, Field(ge=0)] = 0
     """Optimizer steps of linear warm-up at the start of the run."""
     weight_decay: NonNegativeFloat = 1e-2
@@ -662,6 +662,9 @@ class RunConfig(BaseConfig):
     """Seed of every random number in the run."""
     rounds: AutoCount = AUTO
     """Number of rounds, each of which samples, scores and trains (docs/recipe.md#rounds)."""
+    min_rounds: AutoCount | None = AUTO
+    """Rounds after which a run stops once it has converged (docs/recipe.md#the-length-of-a-run). With `null`, it takes
+    all `rounds`, as it does by default if you set them."""
     budget: PositiveInt | None = None
     """Denoiser passes (for a language model, tokens) after which no further round begins. Evaluations do not count."""
     minutes: PositiveFloat | None = None

@@ -72,7 +72,7 @@ class Algorithm(ABC):
 
     @classmethod
     def takes_small_rounds(cls, config: Any) -> bool:
-        """Return whether a run defaults to 48 rounds of 64 samples, instead of 4 rounds of 256 (docs/recipe.md#rounds).
+        """Return whether a run defaults to many rounds of 64 samples, instead of 4 of 256 (docs/recipe.md#rounds).
 
         Args:
             config: as in `recipe`, with the large rounds in place of those that the run leaves open.

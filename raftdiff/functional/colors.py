@@ -49,21 +49,25 @@ class ColorMatcher:
         self._kept_F = torch.tensor([MIN_KEPT])
         self._pull_F = torch.zeros(1)
 
-    def prepare_round(self, examples: Iterable[Example]) -> None:
+    def prepare_round(self, examples: Iterable[Example]) -> float:
         """Decide how much of each difference to keep, by how clearly the round's winners share it.
 
         Args:
             examples: the examples of the round, with latents. Those that are no pairs are ignored.
+
+        Returns:
+            The largest fraction that is kept of a color.
         """
         pairs = [(example.weight, _measure_pair(example)) for example in examples if len(example.others) == 1]
         if not pairs:
-            return
+            return 1.0
         mean_F = torch.cat([color_2F for _, color_2F in pairs]).mean(0)
         if not self.first_colors.numel():
             self.first_colors = mean_F
         difference_NF = torch.stack([weight * (color_2F[0] - color_2F[1]) for weight, color_2F in pairs])
         self._kept_F = _compute_kept_fractions(difference_NF)
         self._pull_F = COLOR_PULL * (self.first_colors - mean_F)
+        return float(self._kept_F.max())
 
     def match(self, example: Example) -> Example:
         """Shift the latents of a pair in opposite directions, so that the pull replaces the part that is not kept."""

@@ -11,6 +11,7 @@ from dataclasses import replace
 from statistics import fmean
 from typing import Literal, NamedTuple
 
+from raftdiff.config.run_commands import format_resume
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Phase, RoundReport
 from raftdiff.functional.objectives import compute_scale
@@ -23,6 +24,7 @@ from raftdiff.verdict.sequential import count_observations
 from raftdiff.verdict.verdict import advise_on_trade
 
 from .blocks import count_block_rounds
+from .convergence import describe_convergence
 from .folder.checkpointing import restore_learner
 from .run import Run
 from .stop_conditions import get_stop_reason
@@ -56,6 +58,15 @@ def decide(config: RunConfig, reports: Sequence[RoundReport], saved_rounds: Cont
     if reason := get_stop_reason(config, reports, count_training_passes(reports)):
         return Decision("stop", reason)
 
+    decision = _judge_evaluations(config, reports, saved_rounds)
+    if decision.action == "continue" and (reason := describe_convergence(config, reports)):
+        command = format_resume(config, rounds=2 * reports[-1].round)
+        return Decision("stop", f"{reason}; to train on regardless: {command}")
+    return decision
+
+
+def _judge_evaluations(config: RunConfig, reports: Sequence[RoundReport], saved_rounds: Container[int]) -> Decision:
+    """Go back or stop if the last round has an evaluation that shows harm, or that rules out a gain."""
     last_round = reports[-1].round
     history = History.from_reports(config, reports).until(last_round)
     has_enough_prompts = count_observations(history.num_scored_prompts, history.seeds_per_prompt) >= MIN_COUNT_TO_ACT

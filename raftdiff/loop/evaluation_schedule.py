@@ -16,6 +16,7 @@ from raftdiff.verdict.sequential import needs_fresh_seeds
 from raftdiff.verdict.verdict import collect_evidence
 
 from . import early_stopping, time_limit
+from .convergence import describe_convergence
 from .evaluation.final_evaluation import FinalEvaluation
 from .evaluation.interim import evaluate_round
 from .evaluation.lower_strengths import try_lower_strengths
@@ -33,7 +34,7 @@ def evaluate_if_due(run: Run, context: Context, report: RoundReport, earlier: Se
     reports = [*earlier, report]
     is_last = report.round == config.rounds or count_training_passes(reports) >= (config.budget or math.inf)
     is_due = report.round % config.evaluation.every == 0
-    if is_due or is_last or early_stopping.have_scores_fallen(run, reports):
+    if is_due or is_last or describe_convergence(config, reports) or early_stopping.have_scores_fallen(run, reports):
         return _add_evaluations(run, context, report, earlier[0])
     return report
 

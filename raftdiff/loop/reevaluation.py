@@ -10,7 +10,7 @@ import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from raftdiff.config.formats import RUN_FORMAT
+from raftdiff.config.formats import FORMAT_OF_0_9, RUN_FORMAT
 from raftdiff.config.loading import has_earlier_format
 from raftdiff.config.schema import RewardConfig, RunConfig
 from raftdiff.core.layout import RunPaths
@@ -53,6 +53,8 @@ def find_migration_changes(config: RunConfig, fingerprints: Mapping[str, str]) -
     if not has_earlier_format(config.paths):
         return MigrationChanges()
     inputs = [name for name in list_changed_inputs(config.folder, fingerprints) if name in READ_INPUTS]
+    if not has_earlier_format(config.paths, than=FORMAT_OF_0_9):
+        return MigrationChanges(tuple(inputs))
     rewards = filter(_is_corrected, (*config.rewards, *config.evaluation.held_out_rewards))
     return MigrationChanges(tuple(inputs), tuple(reward.reported_name for reward in rewards))
 

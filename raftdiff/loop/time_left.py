@@ -34,24 +34,29 @@ def show_time_left(run: Run, reports: Sequence[RoundReport], *, has_stopped: boo
     config = run.config
     last_round = reports[-1].round
     round_s, round_passes = _estimate_round_cost(run, reports)
-    num_rounds = 0 if has_stopped else config.rounds - last_round
+    max_rounds = 0 if has_stopped else config.rounds - last_round
     if config.budget and round_passes:
         passes_left = max(0, config.budget - count_training_passes(reports))
-        num_rounds = min(num_rounds, math.ceil(passes_left / round_passes))
+        max_rounds = min(max_rounds, math.ceil(passes_left / round_passes))
+    min_rounds = min(max_rounds, max(1, (config.min_rounds or config.rounds) - last_round))
 
-    every = config.evaluation.every
-    if num_rounds:
-        num_evaluations = math.ceil((last_round + num_rounds) / every) - last_round // every
-    else:
-        num_evaluations = 0 if reports[-1].evaluations else 1
-    num_candidates = num_evaluations + sum(bool(report.evaluations) for report in reports[1:])
-    samples_per_evaluation = count_interim_samples(reports) + len(make_jobs_without_trigger(config, run.held_out))
     sample_s = estimate_sample_seconds(reports)
-    rounds_s = num_rounds * round_s + num_evaluations * samples_per_evaluation * sample_s
-    rounds_s += sample_s * count_many_seed_images(config, len(run.held_out))
-    last_looks = {part: looks[-1] for part, looks in _list_final_looks(run).items()}
-    min_s = rounds_s + sample_s * count_final_samples(run, list_first_looks(run, num_candidates))
-    max_s = rounds_s + sample_s * count_final_samples(run, last_looks)
+    samples_per_evaluation = count_interim_samples(reports) + len(make_jobs_without_trigger(config, run.held_out))
+    num_shown = count_many_seed_images(config, len(run.held_out))
+
+    def count_evaluations(num_rounds: int) -> int:
+        if not num_rounds:
+            return 0 if reports[-1].evaluations else 1
+        every = config.evaluation.every
+        return math.ceil((last_round + num_rounds) / every) - last_round // every
+
+    def estimate_seconds(num_rounds: int, looks: Mapping[FinalPart, int]) -> float:
+        num_samples = count_evaluations(num_rounds) * samples_per_evaluation + count_final_samples(run, looks)
+        return num_rounds * round_s + (num_samples + num_shown) * sample_s
+
+    num_candidates = count_evaluations(min_rounds) + sum(bool(report.evaluations) for report in reports[1:])
+    min_s = estimate_seconds(min_rounds, list_first_looks(run, num_candidates))
+    max_s = estimate_seconds(max_rounds, {part: looks[-1] for part, looks in _list_final_looks(run).items()})
     _show(run, min_s, max_s, is_final=False)
 
 

@@ -9,7 +9,7 @@ from raftdiff.reporting.formatting import format_estimate
 from raftdiff.runtime.processes.terminal import Console, Table
 
 from .plan import MEASUREMENT_STAGES, Plan
-from .summary import list_warnings
+from .summary import count_rounds, format_count, list_warnings
 
 
 def print_plan_details(plan: Plan, console: Console) -> None:
@@ -87,6 +87,8 @@ def format_plan_details(plan: Plan) -> list[str]:
         num_more = count_full_size_samples(config, plan.held_out, -1) - count_full_size_samples(config, plan.held_out)
         if num_more:
             lines.append(f"if a gain is not clear at the full size, that takes up to {num_more:,} more images")
+    if plan.shortest is not plan:
+        lines.append(f"the run stops once it has converged; the table is that of {count_rounds(plan)} rounds")
     if plan.stop_reason:
         lines.append(f"the run ends after {len(plan.rounds) - 1} of {config.rounds} rounds: {plan.stop_reason}")
     if not any(round_plan.report.selected for round_plan in plan.rounds):
@@ -95,7 +97,7 @@ def format_plan_details(plan: Plan) -> list[str]:
 
 
 def _describe_rounds(plan: Plan) -> str:
-    num_rounds = len(plan.rounds) - 1
+    num_rounds = format_count(plan, count_rounds)
     report = plan.rounds[1].report
     if report.requested:
         samples = f"{plan.prompts_per_round} prompts x {plan.config.sampling.samples_per_prompt}"

@@ -169,6 +169,14 @@ class Plan:
             )
         return rounds
 
+    @cached_property
+    def shortest(self) -> Plan:
+        """The same run if it converges as early as it may. All other figures are those of the longest run."""
+        num_rounds = min(self.config.rounds, self.config.min_rounds or self.config.rounds)
+        if num_rounds == self.config.rounds:
+            return self
+        return replace(self, config=self.config.model_copy(update={"rounds": num_rounds}))
+
     @property
     def further_looks(self) -> StageWork:
         """The most that the final evaluation adds to `stages`, if a gain or a loss is not clear at once."""

@@ -152,7 +152,7 @@ def _compiling_pays(plan: Plan, resources: ResourceEstimate, gpu: GpuSpec, num_p
     stages = [stage for stage in EVALUATION_STAGES if stage != "full size"]  # its smaller batches stay eager
     if plan.algorithm.noise_level is None:  # trajectories are sampled as in training
         stages.append("sample")
-    num_passes = sum(work.passes for stage, work in plan.stages.items() if stage in stages) / num_processes
+    num_passes = sum(work.passes for stage, work in plan.shortest.stages.items() if stage in stages) / num_processes
     eager_s = resources.sampling_seconds(gpu)
     if config.minutes:
         num_passes = min(num_passes, 60 * config.minutes / eager_s)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
+from operator import attrgetter
 
 from raftdiff.assembly.devices import can_offload
 from raftdiff.assembly.resolve import trains_on_references
@@ -43,8 +45,8 @@ def format_summary(plan: Plan, processes: int = 1) -> str:
 
 def describe_plan(plan: Plan) -> list[str]:
     """Describe the work, time and memory of a plan in full sentences, for the app."""
-    num_rounds = len(plan.rounds) - 1
-    work = f"The run has {num_rounds} round{'s' * (num_rounds > 1)}, with {' and '.join(_list_work(plan))}."
+    rounds = format_count(plan, count_rounds)
+    work = f"The run has {rounds} round{'s' * (rounds != '1')}, with {' and '.join(_list_work(plan))}."
     speed = plan.speed
     if speed is None:
         return [work, "Its time is not known until you measure it."]
@@ -56,30 +58,48 @@ def describe_plan(plan: Plan) -> list[str]:
     return [work, time, f"It needs {memory} and {disk} of disk.", f"These figures are {speed.source}."]
 
 
+def format_count(plan: Plan, count: Callable[[Plan], int]) -> str:
+    """Format a count, or its range if the run stops once it has converged."""
+    low, high = count(plan.shortest), count(plan)
+    return f"{high:,}" if low == high else f"{low:,} to {high:,}"
+
+
+def count_rounds(plan: Plan) -> int:
+    """Count the rounds that train."""
+    return len(plan.rounds) - 1
+
+
+def _count_samples(plan: Plan) -> int:
+    return sum(round_plan.report.requested for round_plan in plan.rounds if "sample" in round_plan.work)
+
+
 def _list_work(plan: Plan) -> list[str]:
-    updates = _format_updates(plan.num_updates)
     if "sample" not in plan.stages:
-        return [updates]
-    num_samples = sum(round_plan.report.requested for round_plan in plan.rounds if "sample" in round_plan.work)
-    return [f"{num_samples:,} {plan.noun}", updates]
+        return [_format_updates(plan)]
+    return [f"{format_count(plan, _count_samples)} {plan.noun}", _format_updates(plan)]
 
 
 def _format_time(plan: Plan, processes: int) -> str:
     """Format the time of a run, and how much of the run fits into its time limit."""
     minutes = plan.config.minutes
+    limit_s = 60 * (minutes or math.inf)
+    min_s = plan.shortest.total_seconds / processes
     seconds = plan.total_seconds / processes
-    further_s = plan.further_seconds / processes
+    max_s = seconds + plan.further_seconds / processes
+    if limit_s < seconds and plan.shortest is not plan:
+        num_rounds = max(1, round(count_rounds(plan) * limit_s / seconds))
+        return f"at most {minutes:g} min, for up to {num_rounds} round{'s' * (num_rounds > 1)}"
     whole_time = f"about {format_estimate(seconds)}"
-    if further_s > TIME_TOLERANCE * seconds:
-        whole_time = f"about {format_estimate_range(seconds, seconds + further_s)}"
-    fraction = 60 * (minutes or math.inf) / (seconds or math.nan)
-    if not fraction < 1:  # also if the time is not known
+    if max_s > (1 + TIME_TOLERANCE) * min_s:
+        whole_time = f"about {format_estimate_range(min_s, max_s)}"
+    if not limit_s < seconds:  # also if the time is not known
         return whole_time
-    return f"{minutes:g} min for about {fraction:.0%} of the run, all of which takes {whole_time}"
+    return f"{minutes:g} min for about {limit_s / seconds:.0%} of the run, all of which takes {whole_time}"
 
 
-def _format_updates(count: int) -> str:
-    return "1 update" if count == 1 else f"{count:,} updates"
+def _format_updates(plan: Plan) -> str:
+    count = format_count(plan, attrgetter("num_updates"))
+    return f"{count} update{'s' * (count != '1')}"
 
 
 def _format_size(num_bytes: float) -> str:
@@ -116,7 +136,7 @@ def list_warnings(plan: Plan) -> list[str]:
         )
     min_updates = MIN_UPDATES_WITH_DRIFT if plan.config.training.follows_drift else MIN_UPDATES
     if plan.optimizer_steps < min_updates:
-        updates = _format_updates(plan.num_updates)
+        updates = _format_updates(plan)
         warnings.append(
             f"the model changes little in {updates}: raise rounds, prompts.per_round or training.epochs, or lower "
             "training.batch_size"

@@ -127,7 +127,8 @@ class TerminalDisplay:
 
     def on_config(self, config: RunConfig) -> None:
         """Count the rounds towards their total, if it is known. See `Display.on_config`."""
-        num_rounds = None if config.budget or config.rounds == AUTO else config.rounds
+        is_known = config.rounds != AUTO and config.min_rounds in (None, AUTO) and not config.budget
+        num_rounds = config.rounds if is_known else None
         self.progress = replace(self.progress, num_rounds=num_rounds)
         self._preview_image = config.paths.preview_image
 

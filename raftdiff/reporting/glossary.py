@@ -18,4 +18,9 @@ EXPLANATIONS = {
     "learning_rate": "The factor that scales each update.",
     "drift": "How much one round has changed the model's predictions. It sets the size of the next step.",
     "total_drift": "How far the model's predictions are from the base model's.",
+    "kl_penalty": "How strongly the ranking pulls back to the base model, relative to the spread of the rewards.",
+    "gain": "How far the scores of a round are above those of the first, in standard deviations.",
+    "saturation": "How many times closer together the scores are than at first. It multiplies the KL penalty.",
+    "extra_weight": "The largest extra weight that a reward has got, so that it does not fall for the sake of others.",
+    "color_kept": "The fraction of the pairs' difference in color that is learned. It is high for a taste in color.",
 }

@@ -20,7 +20,7 @@ from .batches import RoundBatches
 from .drift import DriftMeter
 from .gradients import GradientComputer, is_finite
 from .line_search import choose_length, search_line
-from .optimizer import RoundOptimizer
+from .optimizer import BatchLoop, RoundOptimizer
 from .step_size import MAX_SETTLED_GROWTH, NUM_NOISE_BANDS, DriftController, Schedule, rescales_rounds
 from .weights import TrainedWeights
 
@@ -40,17 +40,21 @@ class BatchOptimizer(RoundOptimizer):
         self._target_drift = self._config.target_drift or TARGET_DRIFTS[policy.modality]
         self._controller = DriftController(MAX_SETTLED_GROWTH[policy.modality]) if self._config.follows_drift else None
 
-    def start_round(self, batches: RoundBatches, *, resumes: bool) -> None:
-        """Keep the weights that the loss, the penalty and the drift compare with. See `RoundOptimizer.start_round`."""
+    def train_round(
+        self, batches: RoundBatches, schedule: Schedule, for_each_batch: BatchLoop, *, resumes: bool
+    ) -> dict[str, float]:
+        """Take a step for each batch. See `RoundOptimizer.train_round`."""
         algorithm = self._gradients.algorithm
         needs_old_weights = algorithm.baseline or algorithm.needs_log_ratio or self._controller is not None
         if needs_old_weights and (not resumes or self._weights.old is None):
             self._weights.keep_old()
         if self._controller is not None:
             self._meter.start_round()
+        for_each_batch(partial(self._take_step, batches, schedule))
+        self._weights.old = None
+        return {"step_scale": schedule.get_scale()} | ({"drift": self._controller.drift} if self._controller else {})
 
-    def train_batch(self, batches: RoundBatches, index: int, schedule: Schedule) -> dict[str, float]:
-        """Take a step. See `RoundOptimizer.train_batch`."""
+    def _take_step(self, batches: RoundBatches, schedule: Schedule, index: int) -> dict[str, float]:
         rate = self._set_learning_rates(schedule.get_scale(index / len(batches)) * self._warmup_scale, len(batches))
         low = self._weights.num_updates % NUM_NOISE_BANDS / NUM_NOISE_BANDS  # the bands take turns
         band = (low, low + 1 / NUM_NOISE_BANDS)
@@ -65,11 +69,6 @@ class BatchOptimizer(RoundOptimizer):
         if self._controller is not None:
             metrics["drift"] = self._follow_drift(self._controller, index + 1, len(batches), rate, schedule)
         return metrics | {"learning_rate": rate}
-
-    def end_round(self, batches: RoundBatches, schedule: Schedule) -> dict[str, float]:
-        """Release the old weights. See `RoundOptimizer.end_round`."""
-        self._weights.old = None
-        return {"step_scale": schedule.get_scale()} | ({"drift": self._controller.drift} if self._controller else {})
 
     @property
     def _warmup_scale(self) -> float:

@@ -172,7 +172,7 @@ class GradientComputer:
 
     def _reduce(self, partial_sums: Sequence[tuple[str, torch.Tensor]], num_rows: int) -> dict[str, float]:
         """Add up the gradients and the metrics of all processes, and unscale and clip the gradients."""
-        parameters = self._weights.parameters
+        parameters = [parameter for parameter in self._weights.parameters if parameter.requires_grad]
         all_reduce_gradients(self.accelerator, parameters)
         self.scaler.unscale_(self._scaled)
         norm = torch.nn.utils.clip_grad_norm_(parameters, self.config.max_grad_norm)

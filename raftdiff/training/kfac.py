@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from itertools import chain
 from typing import Any, NamedTuple
 
 import torch
@@ -56,34 +57,64 @@ def find_lora_sites(model: torch.nn.Module, parameters: Sequence[torch.nn.Parame
     return sites
 
 
+class Factors(NamedTuple):
+    """The Fisher matrices of L layers whose B has one shape."""
+
+    rank_LRR: torch.Tensor
+    """The mean of G^T G. Its scale has no effect."""
+    output_LO: torch.Tensor
+    """The variance of each output's gradient, after whitening the rank."""
+    damping_L: torch.Tensor
+    """The structural damping."""
+
+
 class Kfac:
     """A running estimate of the Fisher matrix of some LoRA layers. No method waits for the device.
+
+    A large model has hundreds of layers, but few shapes. So the arithmetic works on *stacks*: one tensor [L, ...] for
+    the L layers of each shape.
 
     Args:
         sites: the layers.
         device: where they compute.
-
-    Attributes:
-        rank_factors: for each layer, the mean of G^T G, [R, R]. Its scale has no effect.
-        output_factors: for each layer, the variance of each output's gradient after whitening the rank, [O].
-        dampings: for each layer, the structural damping, a scalar.
     """
 
     def __init__(self, sites: Sequence[LoraSite], device: torch.device):
         self.sites = sites
-        shapes = [site.weight_B.shape[:2] for site in sites]
-        self.rank_factors = [torch.zeros(rank, rank, device=device) for _, rank in shapes]
-        self.output_factors = [torch.zeros(num_outputs, device=device) for num_outputs, _ in shapes]
-        self.dampings = [torch.zeros((), device=device) for _ in sites]
-        self._sums: list[torch.Tensor] = []  # of the recorded rows, for each of `factors`
-        self._rank_inverses: list[torch.Tensor] = []
-        self._output_inverses: list[torch.Tensor] = []
+        self._device = device
+        self._indices = group_indices(site.weight_B.shape[:2] for site in sites)
+        self._positions = {
+            index: (stack, row) for stack, indices in enumerate(self._indices) for row, index in enumerate(indices)
+        }
+        self._factors = self._make_factors()
+        self._sums = self._make_factors()  # of the recorded rows
         self.invert()
+
+    def make_stacks(self) -> list[torch.Tensor]:
+        """Return zeros in the shapes of B, as stacks [L, O, R]."""
+        shapes = [(len(indices), *self.sites[indices[0]].weight_B.shape[:2]) for indices in self._indices]
+        return [torch.zeros(shape, device=self._device) for shape in shapes]
+
+    def _make_factors(self) -> list[Factors]:
+        factors = []
+        for zeros_LOR in self.make_stacks():
+            count, num_outputs, rank = zeros_LOR.shape
+            shapes = (count, rank, rank), (count, num_outputs), (count,)
+            factors.append(Factors(*map(zeros_LOR.new_zeros, shapes)))
+        return factors
+
+    def stack(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        """Copy a tensor in the shape of each B to stacks [L, O, R]."""
+        return [torch.stack([tensors[index].flatten(1) for index in indices]) for indices in self._indices]
+
+    def unstack(self, stacks: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        """Return a view of some stacks for each layer."""
+        return [stacks[stack][row] for _, (stack, row) in sorted(self._positions.items())]
 
     @property
     def factors(self) -> list[torch.Tensor]:
-        """All factors. After writing to them, call `invert`."""
-        return self.rank_factors + self.output_factors + self.dampings
+        """Views of each kind of factor for each layer. After writing to them, call `invert`."""
+        return [factor for stacks in zip(*self._factors, strict=True) for factor in self.unstack(stacks)]
 
     @contextmanager
     def record(self, num_rows: int, loss_scale: float = 1.0) -> Iterator[None]:
@@ -93,7 +124,6 @@ class Kfac:
             num_rows: the batch size of the pass.
             loss_scale: a factor on the loss, which is divided out.
         """
-        self._start_sums()
         hiddens: dict[int, torch.Tensor] = {}
 
         def keep_hidden(index: int, module: torch.nn.Module, args: Any, hidden: torch.Tensor) -> None:
@@ -113,9 +143,6 @@ class Kfac:
                 stack.enter_context(site.layer.register_forward_hook(partial(watch_output, index)))
             yield
 
-    def _start_sums(self) -> None:
-        self._sums = self._sums or [torch.zeros_like(factor) for factor in self.factors]
-
     def _add_rows(self, index: int, hidden: torch.Tensor, count: int, loss_scale: float, grad: torch.Tensor) -> None:
         site = self.sites[index]
         if site.weight_B.ndim > 2:
@@ -125,8 +152,10 @@ class Kfac:
         hidden_BTR = hidden.reshape(count, -1, hidden.shape[-1]).float()
         row_BOR = grad_BTO.mT @ hidden_BTR * (site.scale / loss_scale)
         row_NR = row_BOR.flatten(0, 1)
-        self._sums[index].addmm_(row_NR.T, row_NR)
-        self._sums[len(self.sites) + index] += (row_BOR @ self._rank_inverses[index] * row_BOR).mean(2).sum(0)
+        stack, layer = self._positions[index]
+        sums = self._sums[stack]
+        sums.rank_LRR[layer].addmm_(row_NR.T, row_NR)
+        sums.output_LO[layer].add_((row_BOR @ self._rank_inverses[stack][layer] * row_BOR).mean(2).sum(0))
 
     def _add_damping(self, index: int, hidden: torch.Tensor, output: torch.Tensor, count: int) -> None:
         """Add the squared relative change of each row's output for a change of B whose norm is 1."""
@@ -135,11 +164,13 @@ class Kfac:
             torch.linalg.vector_norm(x.reshape(count, -1), dim=1, dtype=torch.float32) for x in (hidden, output)
         )
         change_B = (site.scale * hidden_B / (output_B + EPS)) ** 2 / site.weight_B.shape[1]
-        self._sums[2 * len(self.sites) + index] += change_B.sum()
+        stack, layer = self._positions[index]
+        self._sums[stack].damping_L[layer].add_(change_B.sum())
 
     def discard(self) -> None:
         """Forget the rows that were recorded since the last `update`."""
-        self._sums = []
+        for total in chain(*self._sums):
+            total.zero_()
 
     def update(
         self, num_rows: int, damping: float, all_reduce: Callable[[list[torch.Tensor]], None] = lambda sums: None
@@ -153,32 +184,29 @@ class Kfac:
             damping: the weight of the layers' squared relative changes, beside the Fisher norm.
             all_reduce: sums tensors over the processes, in place.
         """
-        self._start_sums()  # a process may have had no row
-        all_reduce(self._sums)
-        for total in self._sums[2 * len(self.sites) :]:
-            total.mul_(damping)
-        for factor, total in zip(self.factors, self._sums, strict=True):
-            factor.lerp_(total / num_rows, 1 - FACTOR_DECAY)
+        all_reduce(list(chain(*self._sums)))
+        for factors, sums in zip(self._factors, self._sums, strict=True):
+            sums.damping_L.mul_(damping)
+            for factor, total in zip(factors, sums, strict=True):
+                factor.lerp_(total / num_rows, 1 - FACTOR_DECAY)
         self.discard()
         self.invert()
 
     def invert(self) -> None:
         """Compute the damped inverses of the factors."""
-        inverses: dict[int, torch.Tensor] = {}
-        for indices in group_indices(len(factor) for factor in self.rank_factors):
-            factor_LRR = torch.stack([self.rank_factors[index] for index in indices])
-            mean_L11 = factor_LRR.diagonal(dim1=1, dim2=2).mean(1)[:, None, None]
-            identity_RR = torch.eye(factor_LRR.shape[1], device=factor_LRR.device)
-            inverse_LRR = torch.linalg.inv_ex(factor_LRR / (mean_L11 + TINY) + RELATIVE_DAMPING * identity_RR).inverse
-            inverses.update(zip(indices, inverse_LRR * (mean_L11 > 0), strict=True))  # 0 until it is measured
-        self._rank_inverses = [inverses[index] for index in range(len(self.sites))]
+        self._rank_inverses: list[torch.Tensor] = []
+        self._output_inverses: list[torch.Tensor] = []
+        for rank_LRR, output_LO, damping_L in self._factors:
+            mean_L11 = rank_LRR.diagonal(dim1=1, dim2=2).mean(1)[:, None, None]
+            identity_RR = torch.eye(rank_LRR.shape[1], device=rank_LRR.device)
+            inverse_LRR = torch.linalg.inv_ex(rank_LRR / (mean_L11 + TINY) + RELATIVE_DAMPING * identity_RR).inverse
+            self._rank_inverses.append(inverse_LRR * (mean_L11 > 0))  # 0 until it is measured
+            total_damping_L = RELATIVE_DAMPING * output_LO.mean(1) + damping_L
+            self._output_inverses.append(1 / (output_LO + total_damping_L[:, None] + TINY))
 
-        self._output_inverses = [
-            1 / (factor + RELATIVE_DAMPING * factor.mean() + damping + TINY)
-            for factor, damping in zip(self.output_factors, self.dampings, strict=True)
-        ]
-
-    def precondition(self, gradients: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        """Multiply a gradient for each B, [O, R], by the inverse of the Fisher matrix."""
-        layers = zip(self._output_inverses, gradients, self._rank_inverses, strict=True)
-        return [output_O[:, None] * (gradient_OR @ rank_RR) for output_O, gradient_OR, rank_RR in layers]
+    def precondition(self, gradients: Sequence[torch.Tensor]) -> tuple[list[torch.Tensor], torch.Tensor]:
+        """Multiply stacks of gradients by the inverse of the Fisher matrix. Also return the result's Fisher norm."""
+        stacks = zip(self._output_inverses, gradients, self._rank_inverses, strict=True)
+        results = [output_LO[..., None] * (gradient_LOR @ rank_LRR) for output_LO, gradient_LOR, rank_LRR in stacks]
+        products = [(result * gradient).sum() for result, gradient in zip(results, gradients, strict=True)]
+        return results, torch.stack(products).sum().sqrt()

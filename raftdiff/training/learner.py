@@ -20,7 +20,7 @@ from raftdiff.core.errors import ConfigError, TrainingError
 from raftdiff.core.policy import ImagePolicy, Policy, TextPolicy
 from raftdiff.core.reward_history import RewardHistory
 from raftdiff.core.types import Example, Group, Phase, Sample, ScoredSample
-from raftdiff.functional.penalties import RewardGuard, RewardProgress, penalize_log_ratios
+from raftdiff.functional.penalties import RewardProgress, observe_rewards, penalize_log_ratios, protect_rewards
 from raftdiff.functional.round_size import RoundSize, compute_round_size, get_min_steps
 from raftdiff.functional.selection import find_tied_prompts, weigh_pairs_by_range
 from raftdiff.runtime.devices.batches import AdaptiveBatcher
@@ -116,8 +116,8 @@ class Learner:
             policy, self.weights, base_samples, training.timesteps, batcher=self._batcher, accelerator=accelerator
         )
         self.optimizer = self._build_optimizer()
-        self._guard = RewardGuard(config.evaluation.accepted_losses)
-        self._progress = RewardProgress()
+        self._accepted_losses = config.evaluation.accepted_losses
+        self._progress: dict[str, RewardProgress] = {}
         self._totals: dict[str, float] = {}  # the round's batches, skipped batches, and sums of metrics
 
     def _build_optimizer(self) -> RoundOptimizer:
@@ -161,14 +161,9 @@ class Learner:
         phase = phase or Phase(sampled_round=round)
         if not has_log_ratios:
             groups = self.add_log_ratios(groups, round)
-        guard = self._guard
-        if self.policy.modality == "image" and self.algorithm.trains_on_pairs:
-            guard = guard if phase.improve else guard.observe(groups)
-            groups = guard.penalize(groups)
-        if kl_weight := phase.kl_scale * self.algorithm.ranking_penalty:
-            self._progress = self._progress.observe(groups)
-            saturation, gain = self._progress.compute_saturation(groups), self._progress.compute_gain(groups)
-            groups = penalize_log_ratios(groups, kl_weight, self._get_total_drift(), saturation, gain)
+        # The state changes only after training, because a round that resumes observes its groups again.
+        progress = self._progress if phase.improve else observe_rewards(self._progress, groups)
+        groups, penalty_metrics = self._penalize(groups, progress, phase)
 
         examples: Sequence[Example] = self.algorithm.select(groups, round=round, seed=self._seed, phase=phase)
         if history is not None and history.counts_shares and self.algorithm.trains_on_pairs:
@@ -178,8 +173,25 @@ class Learner:
             skips_ties = not (phase.improve or history.counts_shares)
             history.tied_prompts[round] = find_tied_prompts(groups, examples) if skips_ties else ()
         metrics = self.train(examples, round=round, phase=phase, **options)
-        self._guard = guard  # only now, because a round that resumes observes its groups again
-        return metrics
+        self._progress = progress
+        return metrics | penalty_metrics
+
+    @default_torch_state()
+    def _penalize(
+        self, groups: Sequence[Group], progress: Mapping[str, RewardProgress], phase: Phase
+    ) -> tuple[Sequence[Group], dict[str, float]]:
+        """Return the groups with the penalties that they are ranked by, and the metrics of those."""
+        metrics: dict[str, float] = {}
+        if self.policy.modality == "image" and self.algorithm.trains_on_pairs:
+            groups, metrics = protect_rewards(groups, progress, self._accepted_losses)
+        if kl_weight := phase.kl_scale * self.algorithm.ranking_penalty:
+            total_drift = None  # the log-ratios of texts have a unit without it
+            if isinstance(self.policy, ImagePolicy):
+                self._meter.start_round()
+                total_drift = self._meter.get_total()
+            groups, kl_metrics = penalize_log_ratios(groups, progress, kl_weight, total_drift)
+            metrics |= kl_metrics
+        return groups, metrics
 
     @default_torch_state()
     def add_log_ratios(
@@ -210,14 +222,6 @@ class Learner:
             return replace(scored, log_ratio=log_ratios.get(scored.sample.id, 0.0))
 
         return [replace(group, samples=tuple(map(add_log_ratio, group.samples))) for group in groups]
-
-    @default_torch_state()
-    def _get_total_drift(self) -> float | None:
-        """Return the total drift at the start of the round, or None if the log-ratios have a unit without it."""
-        if not isinstance(self.policy, ImagePolicy):
-            return None
-        self._meter.start_round()
-        return self._meter.get_total()
 
     @default_torch_state()
     def train(
@@ -262,28 +266,29 @@ class Learner:
         if first_step == 0:
             self._totals = {"steps": 0.0, "skipped_steps": 0.0}
         self.gradients.start_round(batches, reward, resumes=first_step > 0)
-        self.optimizer.start_round(batches, resumes=first_step > 0)
 
-        num_skips = 0
-        for index in range(first_step, len(batches)):
-            metrics = self.optimizer.train_batch(batches, index, schedule)
-            num_skips = 0 if is_finite(metrics) else num_skips + 1
-            for name, value in ({"skipped_steps": 1.0} if num_skips else metrics | {"steps": 1.0}).items():
-                self._totals[name] = self._totals.get(name, 0.0) + value
-            if num_skips >= MAX_CONSECUTIVE_SKIPS:
-                smaller_steps = format_settings(scale_step_size(self._config, self.policy.modality))
-                raise TrainingError(
-                    f"round {round}, step {index}: the gradient was not finite {MAX_CONSECUTIVE_SKIPS} times in a row; "
-                    f"set {smaller_steps}, or train in bf16 or fp32. The last checkpoint is intact"
-                )
-            after_step(index + 1, metrics)
-            if index + 1 < len(batches) and should_end(index + 1):
-                break
+        def for_each_batch(train_batch: Callable[[int], dict[str, float]]) -> None:
+            num_skips = 0
+            for index in range(first_step, len(batches)):
+                metrics = train_batch(index)
+                num_skips = 0 if is_finite(metrics) else num_skips + 1
+                for name, value in ({"skipped_steps": 1.0} if num_skips else metrics | {"steps": 1.0}).items():
+                    self._totals[name] = self._totals.get(name, 0.0) + value
+                if num_skips >= MAX_CONSECUTIVE_SKIPS:
+                    smaller_steps = format_settings(scale_step_size(self._config, self.policy.modality))
+                    raise TrainingError(
+                        f"round {round}, step {index}: the gradient was not finite {MAX_CONSECUTIVE_SKIPS} times in a "
+                        f"row; set {smaller_steps}, or train in bf16 or fp32. The last checkpoint is intact"
+                    )
+                after_step(index + 1, metrics)
+                if index + 1 < len(batches) and should_end(index + 1):
+                    break
 
+        round_metrics = self.optimizer.train_round(batches, schedule, for_each_batch, resumes=first_step > 0)
         self.round = round
         counts = {name: self._totals[name] for name in ("steps", "skipped_steps")}
         means = {name: total / counts["steps"] for name, total in self._totals.items() if name not in counts}
-        return means | counts | self.optimizer.end_round(batches, schedule)
+        return means | counts | round_metrics
 
     def compute_round_size(self, num_examples: int) -> RoundSize:
         """Divide this many examples into the optimizer steps of a round."""
@@ -329,13 +334,12 @@ class Learner:
         numbers = {
             "gradients": self.gradients.state(),
             "optimizer": self.optimizer.get_numbers(),
-            "guard": self._guard.numbers,
-            "progress": self._progress.numbers,
             "totals": self._totals,
         }
         counters = {"round": torch.tensor(self.round), "num_updates": torch.tensor(self.weights.num_updates)}
         for owner, values in numbers.items():
             counters |= {f"{owner}.{name}": torch.tensor(value, dtype=torch.float64) for name, value in values.items()}
+        counters |= {f"progress.{name}": progress.to_tensor() for name, progress in self._progress.items()}
         optimizer = {name: gather_to_cpu(tensor) for name, tensor in self.optimizer.get_tensors().items()}
         return self.weights.state() | {"optimizer": optimizer, "counters": counters}
 
@@ -351,9 +355,12 @@ class Learner:
         self._check_not_averaged()
         counters = state["counters"]
 
-        def read_numbers(owner: str) -> dict[str, float]:
+        def read(owner: str) -> dict[str, torch.Tensor]:
             names = [name for name in counters if name.startswith(f"{owner}.")]
-            return {name.removeprefix(f"{owner}."): float(counters[name]) for name in names}
+            return {name.removeprefix(f"{owner}."): counters[name] for name in names}
+
+        def read_numbers(owner: str) -> dict[str, float]:
+            return {name: float(value) for name, value in read(owner).items()}
 
         if "optimizer" in state:
             self.weights.load_state(state)
@@ -364,8 +371,7 @@ class Learner:
             self.optimizer = self._build_optimizer()
         self.round = int(counters["round"])
         self.weights.num_updates = int(counters.get("num_updates", 0))
-        self._guard = replace(self._guard, numbers=read_numbers("guard"))
-        self._progress = RewardProgress(read_numbers("progress"))
+        self._progress = {name: RewardProgress.from_tensor(value) for name, value in read("progress").items()}
         self._totals = read_numbers("totals")
         self._meter.reset()
 

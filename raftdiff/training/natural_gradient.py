@@ -1,14 +1,16 @@
 """One natural-gradient step in a round, for losses that compare good and bad images (docs/recipe.md#the-step).
 
-A round updates the Fisher matrix from a few of its images, adds up the gradients of its batches at fixed weights, and
-moves B along the preconditioned sum. A line search then sets the length of the step.
+    ranked pairs -> gradient -> direction -> length -> average
+
+`NaturalGradient.train_round` has these stages in order. `Learner.update` ranks the pairs, with the KL penalty.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import cast
@@ -21,7 +23,6 @@ from raftdiff.core.policy import ImagePolicy
 from raftdiff.core.types import Batch, Example
 from raftdiff.functional.colors import ColorMatcher, stress_colors
 from raftdiff.functional.losses import mean_square
-from raftdiff.functional.penalties import compute_drift_limit
 from raftdiff.runtime.devices.memory import to_device
 from raftdiff.runtime.processes.distributed import all_reduce_tensors
 from raftdiff.runtime.processes.sharding import should_shard
@@ -31,8 +32,8 @@ from .batches import RoundBatches, make_generator
 from .drift import DriftMeter
 from .gradients import GradientComputer, is_finite
 from .kfac import Kfac, find_lora_sites
-from .line_search import MAX_TRIALS, choose_length, search_line
-from .optimizer import RoundOptimizer
+from .line_search import Trial, choose_length, search_line
+from .optimizer import BatchLoop, RoundOptimizer
 from .step_size import Schedule
 from .weights import TrainedWeights
 
@@ -46,7 +47,6 @@ LAYER_DAMPING = 3e-3
 MIN_TRAINED_QUANTILE = 0.25  # of `balanced`. Lower noise levels give mostly noise, but the Fisher matrix covers them
 FULL_ROUND_EXAMPLES = 8  # fewer are less evidence, and get that fraction of the drift
 INITIAL_LENGTH = 0.01  # of a step with a drift of 1, in the Fisher norm, before the first measurement
-LIMIT_MARGIN = 0.95  # of the limit, at which shrinking aims, so that one measurement usually confirms it
 
 
 class NaturalGradient(RoundOptimizer):
@@ -69,53 +69,63 @@ class NaturalGradient(RoundOptimizer):
             )
         self._policy = cast(ImagePolicy, policy)
         self._kfac = Kfac(sites, policy.device)
-        self._sum = [torch.zeros(site.weight_B.shape[:2], device=policy.device) for site in sites]
+        self._sum = self._kfac.make_stacks()  # of the round's gradients
         self._unit_length = INITIAL_LENGTH
         self._colors = ColorMatcher()
 
-    def start_round(self, batches: RoundBatches, *, resumes: bool) -> None:
-        """Update the Fisher matrix, and measure the colors of the pairs. See `RoundOptimizer.start_round`."""
-        if not resumes:
-            for index in range(count_fisher_updates(is_first_step=not self._weights.num_updates)):
-                self._update_fisher(batches, index)
-        self._colors.prepare_round(read_examples([example])[0] for example in batches.examples)
-
-    def train_batch(self, batches: RoundBatches, index: int, schedule: Schedule) -> dict[str, float]:
-        """Add the gradient of a batch to the round's, at a norm that does not depend on its noise levels."""
-        rows = [self._colors.match(row) for row in read_examples(batches[index])]
-        width = (self._policy.max_stable_quantile - MIN_TRAINED_QUANTILE) / len(batches)
-        low = MIN_TRAINED_QUANTILE + index * width
-        metrics = self._gradients.compute_batch(rows, batches.round, index, band=(low, low + width), updates=0)
-        if is_finite(metrics):
-            gradient = [cast(torch.Tensor, site.weight_B.grad).flatten(1) for site in self._kfac.sites]
-            squared_norm = float(_dot(gradient, self._kfac.precondition(gradient)))
-            if squared_norm > 0:
-                scale = math.hypot(*(row.weight for row in rows)) / math.sqrt(squared_norm)
-                for total, value in zip(self._sum, gradient, strict=True):
-                    total.add_(value, alpha=scale)
-        self._gradients.zero_grad()
-        return metrics
-
-    @torch.no_grad()
-    def end_round(self, batches: RoundBatches, schedule: Schedule) -> dict[str, float]:
+    def train_round(
+        self, batches: RoundBatches, schedule: Schedule, for_each_batch: BatchLoop, *, resumes: bool
+    ) -> dict[str, float]:
         """Take the round's step. Its `learning_rate` is its length in the Fisher norm."""
-        scale = schedule.get_scale() * math.sqrt(min(1.0, len(batches.examples) / FULL_ROUND_EXAMPLES))
-        target = scale**2 * (self._config.target_drift or KFAC_TARGET_DRIFT)
+        # The gradient, and the curvature that it is divided by
+        for index in range(0 if resumes else count_fisher_updates(is_first_step=not self._weights.num_updates)):
+            self._update_fisher(batches, index)
+        color_kept = self._colors.prepare_round(read_examples([example])[0] for example in batches.examples)
+        for_each_batch(partial(self._add_gradient, batches))
         direction = self._take_direction()
         if not self._config.follows_drift:  # as in `raftdiff plan --probe`, which times the passes of training alone
             return {}
+
+        # The length. Most of a step is noise, which would add up if the later ones were as long as the first
+        scale = schedule.get_scale() * math.sqrt(min(1.0, len(batches.examples) / FULL_ROUND_EXAMPLES))
         self._meter.start_round()
         length = drift = 0.0
         if direction:
             self._weights.num_updates += 1
-            guess = self._unit_length * math.sqrt(target)
-            trials = search_line(partial(self._move, direction), self._meter.measure, target, start=0.0, guess=guess)
-            length, drift = trials[-1]
-            self._unit_length = choose_length(trials, target) / math.sqrt(target)
-            kl_weight = schedule.phase.kl_scale * self._gradients.algorithm.ranking_penalty
-            self._limit_total_drift(compute_drift_limit(kl_weight))
+            length, drift = self._search_length(direction, scale**2 * (self._config.target_drift or KFAC_TARGET_DRIFT))
             self._weights.update_average()
-        return {"learning_rate": length, "step_scale": scale, "drift": drift, "total_drift": self._meter.get_total()}
+        step = {"learning_rate": length, "step_scale": scale, "drift": drift, "total_drift": self._meter.get_total()}
+        return step | {"color_kept": color_kept}
+
+    # -- the gradient -------------------------------------------------------------------------------------------------
+
+    def _add_gradient(self, batches: RoundBatches, index: int) -> dict[str, float]:
+        """Add the gradient of a batch to the round's, at a norm that does not depend on its noise levels."""
+        rows = [self._colors.match(row) for row in read_examples(batches[index])]
+        width = (self._policy.max_stable_quantile - MIN_TRAINED_QUANTILE) / len(batches)
+        low = MIN_TRAINED_QUANTILE + index * width
+        with self._freeze_a():
+            metrics = self._gradients.compute_batch(rows, batches.round, index, band=(low, low + width), updates=0)
+        if is_finite(metrics):
+            gradient = self._kfac.stack([cast(torch.Tensor, site.weight_B.grad) for site in self._kfac.sites])
+            _, norm = self._kfac.precondition(gradient)
+            scale = torch.where(norm > 0, math.hypot(*(row.weight for row in rows)) / norm, 0.0)
+            for total, value in zip(self._sum, gradient, strict=True):
+                total.addcmul_(value, scale)
+        self._gradients.zero_grad()
+        return metrics
+
+    @contextmanager
+    def _freeze_a(self) -> Iterator[None]:
+        """Context manager in which A has no gradient, so that no layer has to keep its input for one."""
+        weights = [cast(torch.Tensor, site.lora_A.weight) for site in self._kfac.sites]
+        for weight in weights:
+            weight.requires_grad_(False)
+        try:
+            yield
+        finally:
+            for weight in weights:
+                weight.requires_grad_(True)
 
     # -- the direction ------------------------------------------------------------------------------------------------
 
@@ -135,7 +145,11 @@ class NaturalGradient(RoundOptimizer):
 
         rows = [Example(sample=sample) for sample in chosen]
         # The hooks would make a compiled model compile again.
-        with gradients.seed_dropout(batches.round, index, "fisher"), torch.compiler.set_stance("force_eager"):
+        with (
+            torch.compiler.set_stance("force_eager"),
+            gradients.seed_dropout(batches.round, index, "fisher"),
+            self._freeze_a(),
+        ):
             metrics = gradients.compute(rows, noise, loss, on_retry=self._kfac.discard)
         if is_finite(metrics):
             all_reduce = partial(all_reduce_tensors, gradients.accelerator)
@@ -155,41 +169,35 @@ class NaturalGradient(RoundOptimizer):
         return projection.flatten(1).mean(1), {"error": mean_square(output.prediction - output.target)}
 
     def _take_direction(self) -> list[torch.Tensor]:
-        """Return the direction of the step, with a Fisher norm of 1, or [] if there is none. Start a new sum."""
-        natural_gradient = self._kfac.precondition(self._sum)
-        squared_norm = float(_dot(natural_gradient, self._sum))
+        """Return the direction of each B, with a Fisher norm of 1 in all, or [] if there is none. Start a new sum."""
+        natural_gradient, norm = self._kfac.precondition(self._sum)
         for total in self._sum:
             total.zero_()
-        if not 0 < squared_norm < math.inf:
+        if not 0 < float(norm) < math.inf:
             logger.warning("the round takes no step, because its gradient is zero or not finite")
             return []
-        return [value.div_(-math.sqrt(squared_norm)) for value in natural_gradient]
+        return self._kfac.unstack([value.div_(-norm) for value in natural_gradient])
 
     # -- the length ---------------------------------------------------------------------------------------------------
 
-    def _move(self, direction: Sequence[torch.Tensor], start: float, end: float) -> None:
-        for site, value in zip(self._kfac.sites, direction, strict=True):
-            site.weight_B.add_(value.view_as(site.weight_B).to(site.weight_B.device), alpha=end - start)
+    @torch.no_grad()
+    def _search_length(self, direction: Sequence[torch.Tensor], target: float) -> Trial:
+        """Move B along a direction until the drift is near its target."""
 
-    def _limit_total_drift(self, limit: float) -> None:
-        """Shrink the whole change since the reference model until its drift is within a limit."""
-        for _ in range(MAX_TRIALS):
-            total_drift = self._meter.get_total()
-            if not limit < total_drift < math.inf:
-                return
-            sites = self._kfac.sites
-            with self._policy.reference():  # the base model, or the LoRA of `adapter.init_from`
-                origins = [site.weight_B * (not site.layer.disable_adapters) for site in sites]
-            for site, origin in zip(sites, origins, strict=True):
-                site.weight_B.lerp_(origin, 1 - math.sqrt(LIMIT_MARGIN * limit / total_drift))
-            self._meter.measure()
+        def move(start: float, end: float) -> None:
+            for site, value in zip(self._kfac.sites, direction, strict=True):
+                site.weight_B.add_(value.view_as(site.weight_B).to(site.weight_B.device), alpha=end - start)
+
+        trials = search_line(move, self._meter.measure, target, start=0.0, guess=self._unit_length * math.sqrt(target))
+        self._unit_length = choose_length(trials, target) / math.sqrt(target)
+        return trials[-1]
 
     # -- state --------------------------------------------------------------------------------------------------------
 
     def get_tensors(self) -> dict[str, torch.Tensor]:
         """Return the Fisher matrix and the round's gradient. See `RoundOptimizer.get_tensors`."""
         tensors = {f"factor.{index}": value for index, value in enumerate(self._kfac.factors)}
-        return tensors | {f"gradient.{index}": value for index, value in enumerate(self._sum)}
+        return tensors | {f"gradient.{index}": value for index, value in enumerate(self._kfac.unstack(self._sum))}
 
     def get_numbers(self) -> dict[str, float]:
         """Return where the next line search starts, and the first round's colors. See `RoundOptimizer.get_numbers`."""
@@ -212,7 +220,3 @@ class NaturalGradient(RoundOptimizer):
 def count_fisher_updates(*, is_first_step: bool) -> int:
     """Count the updates of the Fisher matrix before a step."""
     return NUM_FIRST_FISHER_UPDATES if is_first_step else 1
-
-
-def _dot(left: Sequence[torch.Tensor], right: Sequence[torch.Tensor]) -> torch.Tensor:
-    return torch.stack([(a * b).sum() for a, b in zip(left, right, strict=True)]).sum()

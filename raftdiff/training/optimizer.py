@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import torch
 
@@ -13,12 +13,13 @@ from .gradients import GradientComputer
 from .step_size import Schedule
 from .weights import TrainedWeights
 
+BatchLoop = Callable[[Callable[[int], dict[str, float]]], None]
+"""Calls a function with the index of each batch that is left of a round, and collects the metrics that it returns.
+The state may be saved between these calls, and the loop may end early."""
+
 
 class RoundOptimizer(ABC):
-    """Turns the gradients of a round's batches into a change of the weights: a direction, then a length.
-
-    A round without examples makes none of these calls.
-    """
+    """Turns the gradients of a round's batches into a change of the weights: a direction, then a length."""
 
     def __init__(self, gradients: GradientComputer, weights: TrainedWeights, meter: DriftMeter):
         self._config = gradients.config
@@ -27,16 +28,10 @@ class RoundOptimizer(ABC):
         self._meter = meter
 
     @abstractmethod
-    def start_round(self, batches: RoundBatches, *, resumes: bool) -> None:
-        """Prepare a new round, or one that resumes after `load_state`."""
-
-    @abstractmethod
-    def train_batch(self, batches: RoundBatches, index: int, schedule: Schedule) -> dict[str, float]:
-        """Compute the gradient of a batch, use it if it is finite, and return the metrics of the batch."""
-
-    @abstractmethod
-    def end_round(self, batches: RoundBatches, schedule: Schedule) -> dict[str, float]:
-        """Finish the round, possibly before its last batch, and return the metrics of the whole round."""
+    def train_round(
+        self, batches: RoundBatches, schedule: Schedule, for_each_batch: BatchLoop, *, resumes: bool
+    ) -> dict[str, float]:
+        """Train on a round that has examples, or on its rest after `load_state`, and return the round's own metrics."""
 
     @abstractmethod
     def get_tensors(self) -> dict[str, torch.Tensor]:

@@ -23,6 +23,7 @@ from raftdiff.runtime.devices.optimizer import INITIAL_LEARNING_RATE
 # -- how far a round should go ----------------------------------------------------------------------------------------
 
 NUM_NOISE_BANDS = 4  # of `training.timesteps: balanced`, each of which gets steps of the same size
+NUM_FULL_KFAC_ROUNDS = 3  # before `inverse-sqrt` shortens the natural-gradient step
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,11 +41,12 @@ class Schedule:
         if name in ("linear", "cosine") and self.round > self.num_rounds:
             raise ConfigError(f"training.schedule: {name} ends after {self.num_rounds} rounds; raise `rounds`")
         progress = (self.round - 1 + progress_in_round) / self.num_rounds
+        num_full_rounds = NUM_FULL_KFAC_ROUNDS if self.config.optimizer == "kfac" else 1
         scales = {
             "constant": 1.0,
             "linear": 1 - progress,
             "cosine": 0.5 * (1 + math.cos(math.pi * progress)),
-            "inverse-sqrt": 1 / math.sqrt(self.round),
+            "inverse-sqrt": min(1.0, math.sqrt(num_full_rounds) / math.sqrt(self.round)),
         }
         return self.phase.lr_scale * scales[name]
 

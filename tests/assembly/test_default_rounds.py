@@ -21,7 +21,7 @@ from support.tiny_runs import make_tiny_pipeline, redness
 get_rounds = attrgetter(
     "rounds", "prompts.per_round", "sampling.samples_per_prompt", "evaluation.every", "evaluation.num_interim_prompts"
 )
-SMALL = (48, 16, 4, 12, 24)
+SMALL = (96, 16, 4, 12, 24)
 LARGE = (4, 32, 8, 1, None)
 VOTES = {"data": "votes.parquet", "rewards": "preference"}
 
@@ -43,12 +43,39 @@ def number_prompts(count: int) -> list[str]:
         ({"algorithm": {"teacher": "large-model"}}, LARGE),
         (VOTES, LARGE),
         (VOTES | {"algorithm": "dpo"}, LARGE),
-        ({"algorithm": {"options": {"keep": 4}}}, (48, 16, 8, 12, 24)),
-        ({"prompts": {"per_round": None}, "evaluation": {"num_interim_prompts": None}}, (48, None, 4, 12, None)),
+        ({"algorithm": {"options": {"keep": 4}}}, (96, 16, 8, 12, 24)),
+        ({"prompts": {"per_round": None}, "evaluation": {"num_interim_prompts": None}}, (96, None, 4, 12, None)),
     ],
 )
 def test_rounds_depend_on_algorithm_and_modality(settings, expected):
     assert get_rounds(resolve(RunConfig(**settings))) == expected
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({}, (12, 96)),
+        ({"minutes": 30}, (12, 384)),
+        ({"rounds": 20}, (None, 20)),
+        ({"rounds": 20, "min_rounds": 10}, (10, 20)),
+        ({"min_rounds": None}, (None, 96)),
+        ({"rewards": ["balance"]}, (None, 48)),
+        ({"algorithm": "rest"}, (None, 4)),
+    ],
+)
+def test_only_a_run_without_a_given_length_may_converge(settings, expected):
+    config = resolve(resolve(RunConfig(**settings)))
+    assert (config.min_rounds, config.rounds) == expected
+
+
+@pytest.mark.parametrize(("rounds", "expected"), [("auto", (12, 96)), (30, (None, 30))])
+def test_align_resumes_until_convergence_unless_it_gets_rounds(tmp_path, rounds, expected):
+    given = RunConfig(output=str(tmp_path))
+    given.folder.mkdir()
+    given.paths.given_config.write_text(dump_saved_config(given, exclude_defaults=True))
+    given.paths.config.write_text(dump_saved_config(resolve(given)))
+    config = resolve(prepare_resume(RunConfig(output=str(tmp_path), rounds=rounds)))
+    assert (config.min_rounds, config.rounds) == expected
 
 
 def test_preset_takes_the_tested_rounds():
@@ -85,19 +112,20 @@ def test_plan_and_run_agree_on_the_output_of_show_config(tmp_path):
     path.write_text(run_cli("show-config", "--prompts=[a red circle]", "--rewards=jpeg", f"--output={tmp_path}").out)
     plan = plan_run(load_config(path), probe=False)
     run = build(load_config(path))
-    assert get_rounds(plan.config) == get_rounds(run.config) == (48, 16, 64, 12, 24)
-    assert plan.stages["sample"].images == 3072
+    assert get_rounds(plan.config) == get_rounds(run.config) == (96, 16, 64, 12, 24)
+    assert plan.stages["sample"].images == 6144
+    assert plan.shortest.stages["sample"].images == 768
     assert plan.config.evaluation == run.config.evaluation
 
 
 @pytest.mark.integration
-def test_align_counts_towards_the_default_rounds(tmp_path, capsys):
+def test_time_limit_allows_more_rounds_than_the_default(tmp_path, capsys):
     settings = {"sampling": {"num_inference_steps": 1}, "training": {"steps": 1}, "tracker": "none"}
     evaluation = {"max_final_seeds": 0, "other_prompts": []}
     pipeline = make_tiny_pipeline()
     result = align(pipeline, ["a"], redness, output=str(tmp_path), minutes=1e-6, evaluation=evaluation, **settings)
-    assert get_rounds(result.config) == (48, 16, 64, 12, 24)
-    assert "round 1/48" in capsys.readouterr().err
+    assert get_rounds(result.config) == (384, 16, 64, 12, 24)
+    assert "round 1 " in capsys.readouterr().err
 
 
 def test_resumed_run_keeps_the_rounds_that_it_began_with(tmp_path):

@@ -105,6 +105,7 @@ def test_removed_setting_in_a_users_file_is_unknown(tmp_path):
         (4, "text", "raft", True),
         (4, "image", "nft", True),
         (4, "image", "policy-gradient", True),
+        (5, "image", "raft", True),
         (RUN_FORMAT, "image", "raft", True),
     ],
 )

@@ -88,7 +88,7 @@ def test_photos_are_previewed_in_each_round(num_held_out):
 
 def test_small_rounds_are_previewed_when_their_lora_is_saved():
     rounds = list_previewed_rounds(load_preset("sdxl-taste"), num_prompts=200, num_held_out=48, num_examples=0)
-    assert rounds == list(range(4, 49, 4))
+    assert rounds == list(range(4, 97, 4))
 
 
 @pytest.mark.integration

@@ -49,8 +49,8 @@ from support.tiny_runs import RecordingDisplay
 ARCHIVES = {path.name.removesuffix(".tar.xz"): path for path in sorted(Path(__file__).parent.glob("*.tar.xz"))}
 IMAGE_RUN = RunPaths(Path("runs/image"))
 TEXT_RUN = RunPaths(Path("runs/text"))
-WITH_EARLIER_RECIPE = ("0.7.0", "0.8.0")
-with_earlier_recipe = pytest.mark.parametrize("release", WITH_EARLIER_RECIPE, indirect=True)
+BEFORE_0_9 = ("0.7.0", "0.8.0")
+before_0_9 = pytest.mark.parametrize("release", BEFORE_0_9, indirect=True)
 
 
 @pytest.fixture(params=ARCHIVES, autouse=True)
@@ -96,20 +96,19 @@ def test_run_is_extended_from_its_lora():
 
 
 @pytest.mark.integration
-@with_earlier_recipe
-def test_run_is_extended_with_the_present_recipe(caplog):
+def test_run_is_extended_with_the_present_recipe(release, caplog):
     reports = read_metrics(IMAGE_RUN.metrics)
     lines = IMAGE_RUN.metrics.read_bytes()
     stored = read_files(IMAGE_RUN.scores, IMAGE_RUN.rounds, IMAGE_RUN.evaluation)
     output = resume(IMAGE_RUN, "--rounds=3")
 
     assert "continues from its LoRA with the present recipe" in output
-    assert "without algorithm.options.kl_weight: 0.01" in caplog.text
+    assert ("without algorithm.options.kl_weight: 0.01" in caplog.text) == (release in BEFORE_0_9)
     assert IMAGE_RUN.metrics.read_bytes().startswith(lines)
     assert len(read_metrics(IMAGE_RUN.metrics)) == len(reports) + 1
     assert stored.items() <= read_files(IMAGE_RUN.folder).items()
     assert not has_earlier_format(IMAGE_RUN)
-    given = raftdiff.RunConfig(**IMAGE | {"algorithm": "raft"})
+    given = raftdiff.RunConfig(**IMAGE | ({"algorithm": "raft"} if release in BEFORE_0_9 else {}))
     assert load_config(IMAGE_RUN.given_config) == given
     config = read_run_config(IMAGE_RUN.folder)
     new = resolve(given)
@@ -120,7 +119,6 @@ def test_run_is_extended_with_the_present_recipe(caplog):
 
 
 @pytest.mark.integration
-@with_earlier_recipe
 def test_migration_keeps_an_edit_and_survives_a_stop_before_the_next_checkpoint():
     edit_settings(IMAGE_RUN.config, "training", target_drift=0.0123)
     resume(IMAGE_RUN)  # no round is left, so the newest checkpoint keeps its format
@@ -131,16 +129,16 @@ def test_migration_keeps_an_edit_and_survives_a_stop_before_the_next_checkpoint(
 
 
 @pytest.mark.integration
-def test_interrupted_round_ends_and_a_text_keeps_its_kl_weight(release):
+def test_interrupted_round_ends_and_a_text_keeps_its_kl_weight():
     lines = TEXT_RUN.metrics.read_bytes()
-    assert ("round 2 starts again" in resume(TEXT_RUN)) == (release in WITH_EARLIER_RECIPE)
+    assert "round 2 starts again" in resume(TEXT_RUN)
     assert TEXT_RUN.metrics.read_bytes().startswith(lines)
     assert read_metrics(TEXT_RUN.metrics)[2].training["steps"] == 2
     assert read_run_config(TEXT_RUN.folder).algorithm.options["kl_weight"] == 0.01
 
 
 @pytest.mark.integration
-@with_earlier_recipe
+@before_0_9
 def test_align_resumes_twice_with_the_same_arguments():
     settings = {name: IMAGE[name] for name in IMAGE.keys() - {"prompts", "rewards", "rounds", "algorithm"}}
     for rounds in (3, 4):
@@ -176,7 +174,7 @@ def test_refused_run_is_not_migrated():
         ({"optimizer": "adamw", "betas": [0.5, 0.9]}, "adamw", 0),
     ],
 )
-@with_earlier_recipe
+@before_0_9
 def test_settings_of_adamw_stay_only_if_the_run_used_it(saved, optimizer, warmup_steps, is_given):
     for folder in (IMAGE_RUN.folder, *IMAGE_RUN.checkpoints.iterdir()):
         edit_settings(RunPaths(folder).config, "training", **saved)
@@ -188,7 +186,7 @@ def test_settings_of_adamw_stay_only_if_the_run_used_it(saved, optimizer, warmup
     assert (training.optimizer, training.warmup_steps) == (optimizer, warmup_steps)
 
 
-@with_earlier_recipe
+@before_0_9
 def test_run_keeps_its_split_and_its_initial_lora_and_a_new_run_does_not():
     settings = {"adapter": {"init_from": "lora"}, "references": {"path": "a"}, "data": {"path": "b"}}
     for path in (IMAGE_RUN.given_config, *IMAGE_RUN.folder.rglob("config.yaml")):
@@ -206,7 +204,6 @@ def test_run_keeps_its_split_and_its_initial_lora_and_a_new_run_does_not():
 
 @pytest.mark.integration
 @pytest.mark.parametrize("crashes", [False, True])
-@with_earlier_recipe
 def test_run_whose_prompts_are_read_differently_is_evaluated_again(crashes, caplog):
     """In the stored run, the prompts have another hash and the base model has other scores."""
     fingerprints = load_fingerprints(IMAGE_RUN.folder)
@@ -251,14 +248,13 @@ def test_run_whose_prompts_are_read_differently_is_evaluated_again(crashes, capl
         ({"name": "ocr"}, False),
     ],
 )
-@with_earlier_recipe
-def test_corrected_rewards_outdate_the_evaluations(reward, is_outdated):
+def test_corrected_rewards_outdate_the_evaluations(release, reward, is_outdated):
     edit_settings(IMAGE_RUN.config, "evaluation", held_out_rewards=[reward])
     changes = find_migration_changes(read_run_config(IMAGE_RUN.folder), load_fingerprints(IMAGE_RUN.folder))
-    assert changes.outdates_evaluations is is_outdated
+    assert changes.outdates_evaluations is (is_outdated and release in BEFORE_0_9)
 
 
-@with_earlier_recipe
+@before_0_9
 def test_run_opens_without_a_learning_rate_of_kfac(caplog):
     for path in (IMAGE_RUN.config, IMAGE_RUN.given_config):
         edit_settings(path, "training", optimizer="kfac", learning_rate=0.02)
@@ -266,7 +262,7 @@ def test_run_opens_without_a_learning_rate_of_kfac(caplog):
     assert "without training.learning_rate: 0.02" in caplog.text
 
 
-@with_earlier_recipe
+@before_0_9
 def test_run_with_a_prompt_writer_does_not_resume_on_its_prefixes():
     edit_settings(IMAGE_RUN.config, "prompts", writer={"path": "shapes"})
     assert "prompts.writer" in run_cli_failing("resume", IMAGE_RUN.folder, code=1)
@@ -278,7 +274,7 @@ def test_config_of_a_run_starts_another(release, caplog):
     assert load_config(IMAGE_RUN.config).training.target_drift == saved["training"]["target_drift"]
     result = run_cli("train", IMAGE_RUN.config, "--name=again", "--rounds=1")
     assert result.code == 0, result.err
-    assert ("ignoring training.schedule" in caplog.text) == (release in WITH_EARLIER_RECIPE)
+    assert ("ignoring training.schedule" in caplog.text) == (release in BEFORE_0_9)
 
 
 @pytest.mark.integration
@@ -310,13 +306,13 @@ def start_learner() -> tuple[raftdiff.Run, raftdiff.Learner]:
 
 
 @pytest.mark.integration
-def test_learner_continues_from_its_lora(release, caplog):
+def test_learner_continues_from_its_lora(caplog):
     tensors = load_file("learner.safetensors")
     prefix = "ema/" if any(key.startswith("ema/") for key in tensors) else "adapter/"
     lora = {key.removeprefix(prefix): tensor for key, tensor in tensors.items() if key.startswith(prefix)}
     run, learner = start_learner()
     learner.load("learner.safetensors")
-    assert ("new optimizer" in caplog.text) == (release in WITH_EARLIER_RECIPE)
+    assert "new optimizer" in caplog.text
     assert learner.round == 1
     with learner.use_ema():
         torch.testing.assert_close(run.policy.adapter_state(), lora, rtol=0, atol=0)

@@ -53,10 +53,28 @@ def test_preconditioner_solves_the_dense_kronecker_system(layer):
     fisher = 0.1 * torch.kron(output_O.diag(), rank_RR)  # a tenth of the running mean is from the last update
 
     gradient_OR = torch.randn(NUM_OUTPUTS, RANK)
-    [solution_OR] = kfac.precondition([gradient_OR])
-    torch.testing.assert_close(
-        solution_OR.flatten(), torch.linalg.solve(fisher, gradient_OR.flatten()), rtol=1e-3, atol=0
-    )
+    [solution_1OR], norm = kfac.precondition([gradient_OR[None]])
+    solution = torch.linalg.solve(fisher, gradient_OR.flatten())
+    torch.testing.assert_close(solution_1OR.flatten(), solution, rtol=1e-3, atol=0)
+    assert norm.item() == pytest.approx((solution @ fisher @ solution).sqrt().item(), rel=1e-3)
+
+
+def test_stacked_layers_stay_independent():
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(*(torch.nn.Linear(*shape) for shape in ((5, 4), (4, 6), (6, 4))))
+    inject_adapter_in_model(LoraConfig(r=RANK, target_modules=["0", "1", "2"]), model)
+    sites = find_lora_sites(model, list(model.parameters()))
+    inputs, errors = torch.randn(6, 5), torch.randn(6, 4)
+    gradients = [torch.randn_like(site.weight_B) for site in sites]
+
+    def solve(indices):
+        kfac = Kfac([sites[index] for index in indices], torch.device("cpu"))
+        for _ in range(2):
+            measure(model, kfac, inputs, errors, damping=1.0)
+        solutions, _ = kfac.precondition(kfac.stack([gradients[index] for index in indices]))
+        return kfac.unstack(solutions)
+
+    torch.testing.assert_close(solve([0, 1, 2]), solve([0]) + solve([1]) + solve([2]))
 
 
 def test_preconditioner_approaches_the_exact_natural_gradient():
@@ -71,7 +89,8 @@ def test_preconditioner_approaches_the_exact_natural_gradient():
     fisher = torch.kron(sensitivity_O.square().diag(), hidden_NR.T @ hidden_NR)  # J^T J of the scaled outputs
     gradient_OR = torch.randn(NUM_OUTPUTS, RANK)
     exact = torch.linalg.solve(fisher, gradient_OR.flatten())
-    assert torch.cosine_similarity(kfac.precondition([gradient_OR])[0].flatten(), exact, dim=0) > 0.95  # it is damped
+    [solution_1OR], _ = kfac.precondition([gradient_OR[None]])
+    assert torch.cosine_similarity(solution_1OR.flatten(), exact, dim=0) > 0.95  # it is damped
     assert torch.cosine_similarity(gradient_OR.flatten(), exact, dim=0) < 0.8
 
 

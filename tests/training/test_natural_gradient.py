@@ -1,4 +1,4 @@
-"""One natural-gradient step in a round: its length, its limit, its average, and where it applies."""
+"""One natural-gradient step in a round: its length, its average, and where it applies."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from raftdiff.config.recipes import KL_WEIGHT
 from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Example, Group, ScoredSample
-from raftdiff.functional.penalties import DEFAULT_DRIFT_LIMIT
 from raftdiff.training.natural_gradient import INITIAL_LENGTH
 from support.algorithms import make_learner
 from support.tiny_runs import make_pipeline_run, make_three_weights_run, make_tiny_config
@@ -72,26 +71,33 @@ def test_round_of_few_pairs_has_a_lower_target(tmp_path):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("precision", ["fp32", "bf16"])
-def test_total_drift_stops_at_the_limit_of_the_kl_weight(tmp_path, precision):
-    limit = 2 * TARGET
-    algorithm = {"options": {"baseline": True, "kl_weight": KL_WEIGHT * DEFAULT_DRIFT_LIMIT / limit}}
-    learner, pairs = start(configure(tmp_path, algorithm, precision=precision))
-    totals = [learner.train(pairs[:16], round=round)["total_drift"] for round in (1, 2, 3, 4)]
-    assert max(totals) <= limit
-    assert totals[-1] > 0.7 * limit
+def test_drift_falls_with_the_round_after_the_third(tmp_path, precision):
+    learner, pairs = start(configure(tmp_path, precision=precision, target_drift=4 * TARGET))
+    drifts = [learner.train(pairs[:16], round=round)["drift"] for round in (1, 3, 6, 12)]
+    assert drifts == pytest.approx([4 * TARGET, 4 * TARGET, 2 * TARGET, TARGET], rel=0.25)
 
 
 @pytest.mark.integration
-def test_limit_shrinks_towards_the_initial_lora(tmp_path):
+def test_total_drift_counts_from_the_initial_lora(tmp_path):
     first, pairs = start(configure(tmp_path, target_drift=25 * TARGET))
     first.train(pairs[:16], round=1)
     first.policy.export(tmp_path / "first")
-    algorithm = {"options": {"baseline": True, "kl_weight": KL_WEIGHT * DEFAULT_DRIFT_LIMIT / (TARGET / 100)}}
-    config = configure(tmp_path, algorithm)
+    config = configure(tmp_path, {"name": "dpo"})  # whose loss switches to the reference while A is frozen
     learner, pairs = start(config.model_copy(update={"adapter": AdapterConfig(init_from=str(tmp_path / "first"))}))
-    initial = flatten_b(learner)
-    assert learner.train(pairs[:16], round=1)["total_drift"] <= TARGET / 100
-    assert 0 < (flatten_b(learner) - initial).norm() < 0.1 * initial.norm()
+    assert learner.train(pairs[:16], round=1)["total_drift"] == pytest.approx(TARGET, rel=0.25)
+
+
+@pytest.mark.integration
+def test_a_gets_no_gradient(tmp_path):
+    learner, pairs = start(configure(tmp_path))
+    names = set()
+    for name, weight in learner.policy.denoiser.named_parameters():
+        if weight.requires_grad:
+            weight.register_hook(lambda _, name=name: names.add(name))
+    learner.train(pairs[:4], round=1)
+    assert names
+    assert all("lora_B" in name for name in names)
+    assert all(weight.requires_grad for weight in learner.policy.parameters())
 
 
 @pytest.mark.integration
@@ -203,12 +209,14 @@ def test_state_keeps_the_spread_of_the_first_round_whose_scores_varied(tmp_path)
             ScoredSample(sample=pair.sample, scores={"r": score}, objectives={"r": score}, reward=score)
             for pair, score in zip(pairs, scores, strict=False)
         ]
-        learner.update([Group(prompt=scored[0].sample.prompt, samples=tuple(scored))])
+        return learner.update([Group(prompt=scored[0].sample.prompt, samples=tuple(scored))])
 
     first, pairs = start(configure(tmp_path))
     update(first, [0.0, 0.0])
     update(first, [0.0, 6.0])
     second, _ = start(configure(tmp_path))
     second.load_state(first.state())
-    update(second, [5.0, 6.0])
-    assert second.state()["counters"]["progress.spread.r"].item() == pytest.approx(3)
+    metrics = update(second, [5.0, 7.0])
+    assert metrics["saturation"] == pytest.approx(3)
+    assert metrics["gain"] == 4
+    assert metrics["kl_penalty"] == pytest.approx(KL_WEIGHT * 0.2 * 4 * 3)

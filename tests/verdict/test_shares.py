@@ -125,10 +125,10 @@ def test_final_evaluation_takes_all_seeds_although_the_gain_is_clear():
     assert choose_next_look(make_config(), "held-out", make_pair((90, 5, 5), (34, 33, 33))) == 2 * NUM_SEEDS
 
 
-@pytest.mark.parametrize(("weight", "schedule", "seeds"), [(1, "inverse-sqrt", 8), (0, "constant", 2)])
-def test_run_on_balance_takes_shrinking_steps_and_more_seeds(weight, schedule, seeds):
+@pytest.mark.parametrize(("weight", "rounds", "seeds"), [(1, 48, 8), (0, 96, 2)])
+def test_run_on_balance_takes_fixed_rounds_and_more_seeds(weight, rounds, seeds):
     config = RunConfig(rewards=["jpeg", {"name": "balance", "weight": weight}])
-    assert resolve(config).training.schedule == schedule
+    assert resolve(config).rounds == rounds
     assert fill_rounds(config, num_held_out=16).evaluation.seeds_per_prompt == seeds
 
 

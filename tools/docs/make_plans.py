@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import re
+from operator import attrgetter
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -17,6 +18,8 @@ from typing import Any
 from raftdiff import RunConfig, plan_run
 from raftdiff.config.loading import load_preset
 from raftdiff.planning.gpus import find_gpu
+from raftdiff.planning.plan import Plan
+from raftdiff.planning.summary import format_count
 from raftdiff.reporting.formatting import format_estimate
 from tools.simulated_gpu.dry_run.results import GPUS, RESULTS
 from tools.simulated_gpu.dry_run.runner import large_presets, write_example_images, write_votes
@@ -76,9 +79,14 @@ def presets_table(results: dict[str, Any]) -> str:
         speed = plans[0].speed
         assert speed is not None
         memory = [f"{speed.peak_bytes / 1e9:.0f} GB", f"{speed.host_bytes / 1e9:.0f} GB"]
-        times = ["too small"] * first + [format_time(plan.total_seconds) for plan in plans]
-        rows.append([f"`{name}`", *memory, f"{plans[0].num_updates:,}", *times])
+        times = ["too small"] * first + [format_times(plan) for plan in plans]
+        rows.append([f"`{name}`", *memory, format_count(plans[0], attrgetter("num_updates")), *times])
     return markdown_table(rows)
+
+
+def format_times(plan: Plan) -> str:
+    """Format the time of a run, or its range if it stops once it has converged."""
+    return " to ".join(dict.fromkeys(format_time(each.total_seconds) for each in (plan.shortest, plan)))
 
 
 def format_time(seconds: float) -> str:

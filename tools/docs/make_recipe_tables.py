@@ -17,7 +17,7 @@ DOCS = Path(__file__).parents[2] / "docs"
 PAGE = DOCS / "results.md"
 RESULTS = DOCS / "results" / "recipe.json"
 TABLE_REGION = re.compile(r"(?s)(<!-- cases: (?P<cases>.*?) -->\n).*?(?=<!-- end -->)")
-COLUMNS = ["case", "algorithm", "gain, by seed", "judge", "right", "base, best of 8", "diversity", "verdicts", "passes"]
+COLUMNS = ["case", "algorithm", "gain, by seed", "judge", "right", "base, best of 8", "diversity", "rounds", "verdicts"]
 
 
 def page() -> str:

@@ -27,7 +27,7 @@ def stress_colors(error: torch.Tensor, image: torch.Tensor) -> torch.Tensor:
     """Multiply the parts of an error that change the color or the contrast of an image by `COLOR_COST`.
 
     Args:
-        error: [B, C, ...], or [B, tokens, C] for packed latents.
+        error: in a layout that `_compute_color` knows.
         image: the latents of the image, in the same shape.
     """
     contrast_BD = torch.nn.functional.normalize((image - _compute_color(image)).flatten(1))
@@ -90,8 +90,13 @@ def _compute_kept_fractions(difference_NF: torch.Tensor) -> torch.Tensor:
 
 
 def _compute_color(latents: torch.Tensor) -> torch.Tensor:
-    """Return the mean of each channel of a batch of latents, in a shape that broadcasts to them."""
-    return latents.mean(1 if latents.ndim == 3 else list(range(2, latents.ndim)), keepdim=True)
+    """Return the mean of each channel of a batch of latents, in a shape that broadcasts to them.
+
+    The channels come first, except in packed latents, [B, tokens, C], and after a single frame, [B, 1, H, W, C].
+    """
+    has_channels_last = latents.ndim == 3 or (latents.ndim == 5 and latents.shape[1] == 1)
+    channel_axis = latents.ndim - 1 if has_channels_last else 1
+    return latents.mean([axis for axis in range(1, latents.ndim) if axis != channel_axis], keepdim=True)
 
 
 def _measure_colors(sample: Sample) -> torch.Tensor:

@@ -10,6 +10,7 @@ import pytest
 import torch
 
 from raftdiff.algorithms.policy_gradient import STEP_CLIP, estimate_rounding
+from raftdiff.config.overrides import override_config
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Batch, Example, Prompt
 from raftdiff.loop.rounds import run_rounds
@@ -60,6 +61,7 @@ def test_first_update_is_not_clipped_by_rounding(tmp_path, form):
 @pytest.mark.parametrize("form", ["clipped", "divergence"])
 def test_clip_range_of_the_papers_is_widened_to_rounding(tmp_path, form, caplog):
     config = make_bf16_config(tmp_path, {"form": form, "clip": None})
+    config = override_config(config, training={"batch_size": 16})  # so that no single row decides the fraction
     run = make_pipeline_run(config)
     generator = torch.Generator().manual_seed(0)
     for parameter in run.policy.parameters():  # updates of a LoRA of zeros would be rounded away

@@ -100,11 +100,11 @@ def test_preset_leaves_the_recipe_to_the_defaults(name: str):
     assert preset.training == default.training
     assert name == "demo" or list_open_gpu_settings(preset) == set(GPU_SETTINGS)
     preset = resolve(preset)
-    measured = recipe.configure("unet-counting", "raft", seed=0, output=Path())
+    measured = resolve(recipe.configure("unet-counting", "raft", seed=0, output=Path()))
     assert preset.sampling.samples_per_prompt == measured.sampling.samples_per_prompt
     if name not in ("demo", "sdxl-votes") and preset.algorithm.name == "raft":
         assert preset.prompts.per_round == measured.prompts.per_round
-        assert preset.rounds >= measured.rounds
+        assert (preset.min_rounds, preset.rounds) == (measured.min_rounds, measured.rounds)
     is_below_its_size = preset.model.height == 512 and name != "sd15-aesthetic"
     assert (preset.evaluation.full_size is not None) == is_below_its_size
 

@@ -9,7 +9,7 @@ from raftdiff.core.types import Example, Prompt, Sample
 from raftdiff.functional.colors import COLOR_COST, COLOR_PULL, MIN_KEPT, ColorMatcher, stress_colors
 
 FLAT, PATTERN, OTHER = torch.tensor([[1.0, 1, 1, 1], [1, 1, -1, -1], [1, -1, 1, -1]])
-SHAPES = [(1, 2, 2), (4, 1), (1, 1, 2, 2)]  # plain, packed, and with one frame
+SHAPES = [(1, 2, 2), (4, 1), (1, 2, 2, 1)]  # plain, packed, and after a frame
 
 
 def make_pair(winner: torch.Tensor, loser: torch.Tensor, shape: tuple[int, ...] = SHAPES[0]) -> Example:
@@ -21,6 +21,19 @@ def make_pair(winner: torch.Tensor, loser: torch.Tensor, shape: tuple[int, ...] 
 def test_only_color_and_contrast_are_stressed(shape):
     stressed = stress_colors((FLAT + 2 * PATTERN + OTHER).view(1, *shape), (7 * FLAT + 3 * PATTERN).view(1, *shape))
     torch.testing.assert_close(stressed.flatten(), COLOR_COST * (FLAT + 2 * PATTERN) + OTHER)
+
+
+@pytest.mark.parametrize(
+    ("shape", "channel_axis"),
+    [((3, 4, 5), 0), ((20, 3), 1), ((3, 1, 4, 5), 0), ((1, 4, 5, 3), 3)],
+    ids=["sd", "flux", "anima", "kandinsky5"],
+)
+def test_colors_are_the_means_of_the_channels(shape, channel_axis):
+    color_C = torch.tensor([1.0, -2.0, 5.0])
+    latents = (torch.zeros(shape).movedim(channel_axis, -1) + color_C).movedim(-1, channel_axis).contiguous()
+    matcher = ColorMatcher()
+    matcher.prepare_round([make_pair(latents, latents, shape)])
+    torch.testing.assert_close(matcher.first_colors[:-1], color_C)
 
 
 def match_last(*rounds: list[Example]) -> list[torch.Tensor]:

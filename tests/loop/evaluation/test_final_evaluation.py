@@ -85,10 +85,11 @@ def test_only_an_open_answer_takes_more_seeds_and_the_plan_counts_them(tmp_path,
     assert sum(cost.passes for cost in costs) == planned.images  # this policy takes one pass for each
 
 
-def test_sdxl_preset_evaluates_432_to_912_images():
+def test_sdxl_preset_evaluates_288_to_1104_images():
     config = resolve(load_preset("sdxl-taste"))
     plan = build_static_plan(config, build_algorithm(config), counts=InputCounts(288, 48, 0))
-    assert plan.stages["evaluate"].images + plan.stages["final"].images == 432
+    counts = [each.stages["evaluate"].images + each.stages["final"].images for each in (plan.shortest, plan)]
+    assert counts == [288, 624]
     assert plan.further_looks.images == 480
 
 

@@ -152,7 +152,7 @@ def count_classes(prob_NC: torch.Tensor) -> dict[str, int]:
 
 
 def main() -> None:
-    parser = build_parser(__doc__ or "", seeds=[0], images=256, pool_images=480)
+    parser = build_parser(__doc__ or "", seeds=[0], images=384, pool_images=480)
     parser.add_argument("--classes", nargs="+", choices=list(CAPTIONS), default=["car", "ship", "bird"])
     parser.add_argument("--methods", nargs="+", choices=list(METHODS), default=["raft"])
     parser.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE", help="settings instead of the defaults")

@@ -25,7 +25,6 @@ import torch
 
 from raftdiff.config.comparison import load_compare_config, merge_settings
 from raftdiff.config.loading import PRESETS_DIR, load_preset, parse_config
-from raftdiff.config.recipes import SMALL_ROUNDS
 from raftdiff.config.schema import AUTO, RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import DifferentiableReward
@@ -134,12 +133,12 @@ def describe_task(task: str) -> dict[str, Any]:
 
 
 def describe_cell(model: str, task: str, output: Path, images: int = 0, round_images: int = 0) -> dict[str, Any]:
-    """Return a model with a task, by default in the rounds of the presets. Only the last round is evaluated."""
+    """Return a model with a task, by default in the presets' rounds. Of a given number, only the last is evaluated."""
     settings = describe_task(task) | {"model": describe_model(model, output)}
     round_images = round_images or ROUND_IMAGES
     settings["prompts"]["per_round"] = round_images // settings["sampling"]["samples_per_prompt"]
     settings["rounds"] = math.ceil((images or TASKS[task]) / round_images) or AUTO
-    settings["evaluation"]["every"] = SMALL_ROUNDS["rounds"] if settings["rounds"] == AUTO else settings["rounds"]
+    settings["evaluation"]["every"] = settings["rounds"]
     return settings
 
 

@@ -262,7 +262,13 @@ class Learner:
         size = self.compute_round_size(len(examples))
         batches = RoundBatches(examples, size, seed=self._seed, round=round, by_prompt=self.policy.shares_prompts)
         phase = phase or Phase(sampled_round=round)
-        schedule = Schedule(config=self._config, round=round, num_rounds=self._num_rounds, phase=phase)
+        schedule = Schedule(
+            config=self._config,
+            round=round,
+            num_rounds=self._num_rounds,
+            phase=phase,
+            num_updates=self.weights.num_updates,
+        )
         if first_step == 0:
             self._totals = {"steps": 0.0, "skipped_steps": 0.0}
         self.gradients.start_round(batches, reward, resumes=first_step > 0)

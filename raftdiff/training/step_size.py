@@ -23,7 +23,7 @@ from raftdiff.runtime.devices.optimizer import INITIAL_LEARNING_RATE
 # -- how far a round should go ----------------------------------------------------------------------------------------
 
 NUM_NOISE_BANDS = 4  # of `training.timesteps: balanced`, each of which gets steps of the same size
-NUM_FULL_KFAC_ROUNDS = 3  # before `inverse-sqrt` shortens the natural-gradient step
+NUM_FULL_KFAC_STEPS = 3  # before `inverse-sqrt` shortens the natural-gradient step
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,6 +34,8 @@ class Schedule:
     round: int
     num_rounds: int
     phase: Phase
+    num_updates: int = 0
+    """Of the weights so far. The natural-gradient step counts these, so rounds that were undone do not shorten it."""
 
     def get_scale(self, progress_in_round: float = 0.5) -> float:
         """Return the size of the round's steps, relative to those that reach `training.target_drift`."""
@@ -41,12 +43,12 @@ class Schedule:
         if name in ("linear", "cosine") and self.round > self.num_rounds:
             raise ConfigError(f"training.schedule: {name} ends after {self.num_rounds} rounds; raise `rounds`")
         progress = (self.round - 1 + progress_in_round) / self.num_rounds
-        num_full_rounds = NUM_FULL_KFAC_ROUNDS if self.config.optimizer == "kfac" else 1
+        age = max(1, (self.num_updates + 1) / NUM_FULL_KFAC_STEPS) if self.config.optimizer == "kfac" else self.round
         scales = {
             "constant": 1.0,
             "linear": 1 - progress,
             "cosine": 0.5 * (1 + math.cos(math.pi * progress)),
-            "inverse-sqrt": min(1.0, math.sqrt(num_full_rounds) / math.sqrt(self.round)),
+            "inverse-sqrt": 1 / math.sqrt(age),
         }
         return self.phase.lr_scale * scales[name]
 

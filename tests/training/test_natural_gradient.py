@@ -71,10 +71,13 @@ def test_round_of_few_pairs_has_a_lower_target(tmp_path):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("precision", ["fp32", "bf16"])
-def test_drift_falls_with_the_round_after_the_third(tmp_path, precision):
+def test_drift_falls_after_the_third_step_that_was_not_undone(tmp_path, precision):
     learner, pairs = start(configure(tmp_path, precision=precision, target_drift=4 * TARGET))
-    drifts = [learner.train(pairs[:16], round=round)["drift"] for round in (1, 3, 6, 12)]
-    assert drifts == pytest.approx([4 * TARGET, 4 * TARGET, 2 * TARGET, TARGET], rel=0.25)
+    initial_state = learner.state()
+    drifts = [learner.train(pairs[:8], round=round)["drift"] for round in range(1, 7)]
+    assert drifts == pytest.approx([4 * TARGET * fraction for fraction in (1, 1, 1, 3 / 4, 3 / 5, 3 / 6)], rel=0.25)
+    learner.load_state(initial_state)
+    assert learner.train(pairs[:8], round=7)["step_scale"] == 1
 
 
 @pytest.mark.integration

@@ -2,14 +2,14 @@
 name: photos
 budget: null
 base:
-  rounds: 8
+  rounds: 12
   model: {path: google/ddpm-cifar10-32, scheduler: DPMSolverMultistepScheduler}
   prompts: {source: [a photo of a car]}
   rewards:
     - {name: clip, label: siglip, options: {model: google/siglip-base-patch16-224}}
   sampling: {samples_per_prompt: 32, batch_size: 8, num_inference_steps: 10}
   evaluation:
-    every: 8
+    every: 12
     seeds_per_prompt: 32
     held_out_rewards:
       - name: zero-shot

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import torch
 
 from raftdiff.config.schema import CombineMethod
-from raftdiff.core.class_reward import NO_CLASS, ClassReward
+from raftdiff.core.class_reward import NO_CLASS, ClassReward, has_targets
 from raftdiff.core.errors import ConfigError, EndpointError, OutageError, ScoringError, truncate
 from raftdiff.core.reward import DifferentiableReward, Features, Reward, WeightedReward, convert_scores
 from raftdiff.core.types import Moments, Prompt, Sample, ScoredSample
@@ -189,6 +189,7 @@ def score_and_classify(
     remaining = iter(samples)
     batcher = make_batcher(reward, batch_size)
     is_scored: list[bool] = []
+    scored_prompts: list[Prompt] = []
     chunk_scores = []
     first_failure: ScoringFailure | None = None
     has_valid_sample = False
@@ -199,12 +200,13 @@ def score_and_classify(
         is_scorable = list_scorable(chunk, reward)
         scores, failure = score_valid_samples(list(compress(chunk, is_scorable)), reward, batcher)
         is_scored += is_scorable
+        scored_prompts += [sample.prompt for sample in compress(chunk, is_scorable)]
         chunk_scores.append(scores)
         first_failure = first_failure or failure
 
     value_V, class_V = Scores.concatenate(chunk_scores)  # V: the scored samples
-    if isinstance(reward, ClassReward) and reward.targets:
-        value_V = reward.score_shares(class_V)
+    if has_targets(reward):
+        value_V = reward.score_shares(class_V, scored_prompts)
     if require_any and value_V.isnan().all():
         if first_failure:
             cause = first_failure.describe()

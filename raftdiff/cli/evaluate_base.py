@@ -8,10 +8,11 @@ from raftdiff.config.loading import validate_settings
 from raftdiff.config.overrides import format_generation_settings, override_config, read_rewards
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.reporting.base_report import SCORE_COLUMNS, describe_bias, list_score_rows
+from raftdiff.reporting.base_report import SCORE_COLUMNS, list_score_rows
 from raftdiff.reporting.display import TerminalDisplay
 from raftdiff.reporting.shares import list_share_lines
 from raftdiff.runtime.processes.terminal import Console, Table
+from raftdiff.verdict.share_wording import describe_biases
 from raftdiff.workflows.evaluate import REPORTS_FOLDER
 from raftdiff.workflows.evaluate_base import evaluate_base_model
 
@@ -27,7 +28,8 @@ def evaluate_base(args: Namespace, console: Console) -> None:
     for row in list_score_rows(result.config, result.base):
         table.add_row(*row)
     console.print(table)
-    for line in (*list_share_lines(result.base), *describe_bias(result.base[0]), f"report  {result.report_path}"):
+    biases = describe_biases(result.base[0].class_counts)
+    for line in (*list_share_lines(result.base), *biases, f"report  {result.report_path}"):
         console.print(line, soft_wrap=True)
 
 

@@ -106,7 +106,7 @@ def add_rewards(parser: ArgumentParser, *, required: bool = False) -> None:
         action="append",
         default=[],
         required=required,
-        help="a reward (see `raftdiff list`); can be repeated",
+        help="a reward (see `raftdiff list`); can be repeated, and labeled as in age=balance",
     )
     add_reward_options(parser)
 

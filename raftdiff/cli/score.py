@@ -16,11 +16,12 @@ from raftdiff.assembly.devices import get_default_device
 from raftdiff.assembly.rewards import build_reward
 from raftdiff.config.loading import validate_settings
 from raftdiff.config.overrides import read_rewards
-from raftdiff.config.schema import DataConfig
+from raftdiff.config.schema import DataConfig, RewardConfig
 from raftdiff.config.yaml_io import parse_yaml
 from raftdiff.core.class_reward import NO_CLASS, ClassReward
 from raftdiff.core.commands import advise_download
 from raftdiff.core.errors import DataError, short_repr
+from raftdiff.core.registry import REWARDS
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.caption_tables import SCORES_FILE
 from raftdiff.data.user_data import load_texts, read_folder
@@ -31,6 +32,7 @@ from raftdiff.reward_models.requirements import describe_coverage
 from raftdiff.reward_models.scoring import score_and_classify
 from raftdiff.runtime.processes.terminal import Console, Table
 from raftdiff.storage.files import write_csv
+from raftdiff.verdict.share_wording import describe_biases
 
 MAX_PROMPT_LINES = 12  # of class shares. The CSV file has the class of every sample
 
@@ -47,7 +49,7 @@ class _ScoredItem:
 def run(args: Namespace, console: Console) -> None:
     """Score all samples with each reward in turn, print the means, and write the scores to a CSV file."""
     reward_configs = read_rewards(args)
-    data = _read_data_settings(args)
+    data = _read_data_settings(args, reward_configs)
     is_text = os.path.isfile(args.path)  # `Path.is_file` would raise for a name that is too long
     items: dict[str, _ScoredItem] = {}
     columns = []
@@ -97,19 +99,26 @@ def run(args: Namespace, console: Console) -> None:
     console.print(f"scores of each sample: {file}")
 
 
-def _read_data_settings(args: Namespace) -> DataConfig:
+def _read_data_settings(args: Namespace, rewards: Sequence[RewardConfig]) -> DataConfig:
     """Return the settings of the samples to score, which must be local because the scores are written beside them."""
     if advice := advise_download(args.path, "dataset"):
         raise DataError(f"{args.path}: score reads only local files{advice}; for texts, then give one of its files")
     columns = parse_yaml(args.columns, where="--columns")
-    settings = {"path": str(args.path), "columns": columns, "uncaptioned": args.uncaptioned}
+    only_counts = all(_assigns_classes(REWARDS.load(reward.name, allow_code=args.allow_code)) for reward in rewards)
+    uncaptioned = args.uncaptioned or ("empty" if only_counts else None)
+    settings = {"path": str(args.path), "columns": columns, "uncaptioned": uncaptioned}
     return validate_settings(DataConfig, settings, where="raftdiff score")
+
+
+def _assigns_classes(reward: object) -> bool:
+    """Return whether a reward, or the class of one, is a `ClassReward`."""
+    return issubclass(reward if isinstance(reward, type) else type(reward), ClassReward)
 
 
 def _describe_shares(
     reward: ClassReward, class_N: torch.Tensor, prompts: Sequence[Prompt], seeds: Sequence[str]
 ) -> list[str]:
-    """Return a line with the shares of the classes, and one for each prompt if there are only a few."""
+    """Return a line with the shares of the classes, one for each prompt if there are only a few, and the bias."""
     counts = count_classes(reward, prompts, class_N)
     shares = compute_shares(counts)
     if len(set(seeds)) < len(seeds):  # samples with the same noise often have the same class
@@ -125,7 +134,7 @@ def _describe_shares(
     if 1 < len(counts.by_prompt) <= MAX_PROMPT_LINES:
         for text in counts.by_prompt:
             lines.append(f"  {short_repr(text)}: {format_shares(names, compute_shares(counts, text))}")
-    return lines
+    return lines + describe_biases({reward.name: counts})
 
 
 def _label_seed(sample_id: str, prompt: Prompt) -> str:

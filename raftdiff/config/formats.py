@@ -15,7 +15,7 @@ RUN_FORMAT = 6
 
 Raise it if the recipe, the training state or the files of a run change their meaning, or if a setting is removed.
 0.7.0 wrote format 3, and 0.8.0 format 4."""
-FORMAT_OF_0_9 = 5  # it has the present settings and rewards, and differs only in the recipe and the training state
+FORMAT_OF_0_9 = 5  # it has the present settings, and differs in the recipe, the training state and class shares
 MIN_RESUMABLE_FORMAT = 3  # earlier runs open, but had another evaluation and trained other layers
 
 REMOVED_SETTINGS = (

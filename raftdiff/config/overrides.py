@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import textwrap
 from argparse import ArgumentParser, Namespace
@@ -268,7 +269,7 @@ def _wrap(text: str, indent: str) -> str:
 
 
 def read_rewards(args: Namespace) -> list[RewardConfig]:
-    """Read rewards from `--reward NAME` and `--option REWARD.NAME=VALUE`.
+    """Read rewards from `--reward [LABEL=]NAME` and `--option REWARD.NAME=VALUE`, where REWARD is the label, if any.
 
     Args:
         args: the parsed options that `options.add_rewards` defines.
@@ -279,17 +280,22 @@ def read_rewards(args: Namespace) -> list[RewardConfig]:
     Raises:
         ConfigError: a reward is repeated, or an option is malformed or for another reward.
     """
-    for name in args.reward:
-        if args.reward.count(name) > 1:
-            raise ConfigError(f"--reward {name} is given more than once; remove the others")
-    options: dict[str, dict] = {name: {} for name in args.reward}
+    rewards: dict[str, RewardConfig] = {}
+    for entry in args.reward:
+        label, name = match.groups() if (match := re.fullmatch(r"([\w-]+)=(.+)", entry)) else (None, entry)
+        if (label or name) in rewards:
+            raise ConfigError(
+                f"--reward {label or name} is given more than once; label each, as in --reward LABEL={name}"
+            )
+        rewards[label or name] = RewardConfig(name=name, label=label)
+    options: dict[str, dict] = {key: {} for key in rewards}
     for entry in args.option:
         key, equals, value = entry.partition("=")
         reward, dot, name = key.rpartition(".")  # `hpsv2.1` has a dot
         if not equals or not dot or reward not in options:
             raise ConfigError(f"--option {entry!r}: write REWARD.NAME=VALUE for one of the given rewards")
         options[reward][name] = parse_yaml(value, where=f"--option {key}")
-    return [RewardConfig(name=name, options=options[name]) for name in args.reward]
+    return [RewardConfig(name=reward.name, label=reward.label, options=options[key]) for key, reward in rewards.items()]
 
 
 def read_run_config(folder: Path) -> RunConfig:

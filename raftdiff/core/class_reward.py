@@ -11,19 +11,20 @@ import torch
 
 from .errors import ConfigError
 from .reward import Reward
-from .types import Sample
+from .types import Prompt, Sample
 
 NO_CLASS = -1  # the class index of a sample that has not been classified
+MAX_AGREEMENT = 0.25  # in `estimate_shares`, so that the share over all prompts counts as at least three samples
 
 
 class ClassReward(Reward):
     """A reward that assigns each sample to its most likely class. Evaluations report the share of each class.
 
     A subclass sets `name` and `classes`, and implements `classify`. Without `targets`, the score is the probability of
-    the first class. With them, it is log(target / share) of the sample's class, where the shares are counted over all
-    samples of a round or an evaluation. The mean score is then minus the KL divergence of the shares from the targets.
+    the first class. With them, it is log(target / share) of the sample's class, where the share is that of its prompt,
+    as `estimate_shares` finds it from all samples of a round or an evaluation. The mean score then estimates minus the
+    KL divergence of a prompt's shares from the targets.
 
-    >>> from raftdiff.core.types import Prompt
     >>> class Questions(ClassReward):
     ...     name = "questions"
     ...     classes = ("question", "statement")
@@ -79,14 +80,50 @@ class ClassReward(Reward):
                 f"and {len(self.classes)} classes; it must return a probability for each sample and class"
             )
         class_B = prob_BC.argmax(1).masked_fill(~prob_BC.isfinite().all(1), NO_CLASS)
-        value_B = self.score_shares(class_B) if self.targets else prob_BC[:, 0]
+        value_B = self.score_shares(class_B, [sample.prompt for sample in samples]) if self.targets else prob_BC[:, 0]
         return value_B.masked_fill(class_B == NO_CLASS, math.nan), class_B
 
-    def score_shares(self, class_N: torch.Tensor) -> torch.Tensor:
-        """Return log(target / share) for the class of each sample, float32 [N], with NaN for `NO_CLASS`."""
-        count_C = class_N[class_N != NO_CLASS].bincount(minlength=len(self.classes))
-        value_C = (torch.tensor(self.targets, dtype=torch.float64) * count_C.sum() / count_C).log().float()
-        return value_C[class_N].masked_fill(class_N == NO_CLASS, math.nan)
+    def score_shares(self, class_N: torch.Tensor, prompts: Sequence[Prompt]) -> torch.Tensor:
+        """Return log(target / share) for the class and prompt of each sample, float32 [N], with NaN for `NO_CLASS`."""
+        is_counted_N = class_N != NO_CLASS
+        rows = {text: row for row, text in enumerate(dict.fromkeys(prompt.text for prompt in prompts))}
+        prompt_V = torch.tensor([rows[prompt.text] for prompt in prompts], dtype=torch.int64)[is_counted_N]
+        class_V = class_N[is_counted_N]
+        count_PC = torch.zeros(len(rows), len(self.classes), dtype=torch.float64)
+        count_PC.index_put_((prompt_V, class_V), count_PC.new_ones(()), accumulate=True)
+        value_PC = (count_PC.new_tensor(self.targets) / estimate_shares(count_PC)).log().float()
+        return torch.full(class_N.shape, math.nan).masked_scatter(is_counted_N, value_PC[prompt_V, class_V])
+
+
+def compute_agreement(count_PC: torch.Tensor) -> float:
+    """Return how far the prompt decides the class, from 0 to 1, given the count of each prompt and class.
+
+    This is Fleiss' kappa: how much more often two samples have the same class if they have the same prompt.
+
+    >>> compute_agreement(torch.tensor([[4.0, 0.0], [0.0, 4.0]])), compute_agreement(torch.tensor([[3.0, 1.0]] * 2))
+    (1.0, 0.0)
+    """
+
+    def compute_match_rate(count_PC: torch.Tensor) -> torch.Tensor:
+        count_P = count_PC.sum(1)
+        return (count_PC * (count_PC - 1)).sum() / (count_P * (count_P - 1)).sum()
+
+    chance = compute_match_rate(count_PC.sum(0, keepdim=True))
+    kappa = (compute_match_rate(count_PC) - chance) / (1 - chance)
+    return float(kappa.nan_to_num().clamp(min=0))  # NaN with a single class, or one sample of each prompt
+
+
+def estimate_shares(count_PC: torch.Tensor) -> torch.Tensor:
+    """Estimate the share of class c in prompt p, [P, C], for a sample that is among the counts of both.
+
+    A prompt has too few samples to count alone, so its shares are shrunk towards those of all prompts, as in a
+    Dirichlet-multinomial model: the less prompts differ, the more. The sample is left out of its prompt's count, in
+    which it would make a class with a small target look too frequent.
+    """
+    agreement = min(compute_agreement(count_PC), MAX_AGREEMENT)
+    total_share_C = count_PC.sum(0) / count_PC.sum()
+    weight_PC = agreement * (count_PC - 1) + (1 - agreement) * total_share_C
+    return weight_PC / (agreement * (count_PC.sum(1, keepdim=True) - 1) + 1 - agreement)
 
 
 def has_targets(reward: Reward) -> TypeGuard[ClassReward]:

@@ -7,13 +7,15 @@ of their own. That folder and a checkpoint of an earlier format mean that the ne
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from raftdiff.config.formats import FORMAT_OF_0_9, RUN_FORMAT
 from raftdiff.config.loading import has_earlier_format
 from raftdiff.config.schema import RewardConfig, RunConfig
+from raftdiff.core.class_reward import has_targets
 from raftdiff.core.layout import RunPaths
+from raftdiff.core.reward import WeightedReward
 from raftdiff.core.types import RoundReport
 from raftdiff.stages.context import Context
 from raftdiff.storage.checkpoints import Checkpoint
@@ -48,15 +50,18 @@ class MigrationChanges:
         return bool(self.rewards or set(self.inputs) - {TRAINING_PROMPTS})
 
 
-def find_migration_changes(config: RunConfig, fingerprints: Mapping[str, str]) -> MigrationChanges:
-    """Compare a run with its folder. There are no changes unless that has an earlier format."""
+def find_migration_changes(
+    config: RunConfig, fingerprints: Mapping[str, str], rewards: Sequence[WeightedReward] = ()
+) -> MigrationChanges:
+    """Compare a run and its built `rewards` with its folder. There are no changes unless that has an earlier format."""
     if not has_earlier_format(config.paths):
         return MigrationChanges()
     inputs = [name for name in list_changed_inputs(config.folder, fingerprints) if name in READ_INPUTS]
-    if not has_earlier_format(config.paths, than=FORMAT_OF_0_9):
-        return MigrationChanges(tuple(inputs))
-    rewards = filter(_is_corrected, (*config.rewards, *config.evaluation.held_out_rewards))
-    return MigrationChanges(tuple(inputs), tuple(reward.reported_name for reward in rewards))
+    corrected = {weighted.reward.name for weighted in rewards if has_targets(weighted.reward)}  # they counted in total
+    if has_earlier_format(config.paths, than=FORMAT_OF_0_9):
+        configs = (*config.rewards, *config.evaluation.held_out_rewards)
+        corrected |= {reward.reported_name for reward in configs if _is_corrected(reward)}
+    return MigrationChanges(tuple(inputs), tuple(sorted(corrected)))
 
 
 def _is_corrected(reward: RewardConfig) -> bool:

@@ -124,7 +124,7 @@ def start_or_resume(run: Run, context: Context, *, resume: bool) -> int:
         raise ResumeError(f"{folder} contains no run to resume: config.yaml is missing")
     checkpoint = _find_checkpoint_to_resume(run, context) if started else None
     fingerprints = compute_fingerprints(run)
-    changes = find_migration_changes(run.config, fingerprints)
+    changes = find_migration_changes(run.config, fingerprints, [*run.rewards, *run.held_out_rewards])
     _check_inputs(run, context, checkpoint, fingerprints, changes, started=started)
     has_rounds_left = checkpoint is None or checkpoint.round < run.config.rounds
     if has_rounds_left and run.takes_trial_step:

@@ -9,11 +9,13 @@ from dataclasses import replace
 import numpy as np
 import torch
 
+from raftdiff.core.class_reward import has_targets
 from raftdiff.core.reward_history import RewardHistory
 from raftdiff.core.types import Evaluation, Example, Group, Phase, RoundReport, ScoredSample
 from raftdiff.functional.objectives import compute_evaluation_scores
 from raftdiff.runtime.devices.batches import group_indices
 from raftdiff.stages.context import Context
+from raftdiff.stages.reward_values import read_class_indices
 from raftdiff.verdict.evaluation import TRUNCATED, is_truncated
 
 from .run import Run
@@ -56,6 +58,7 @@ def summarize_round(
         phase=phase,
         moments=history.moments,
         tied_prompts=history.tied_prompts.get(round, ()) if can_skip_prompts else (),
+        class_shares=_compute_class_shares(run, context, phase, scored_samples),
     )
 
 
@@ -82,6 +85,21 @@ def _exclude_user_data(groups: Sequence[Group], data: Sequence[Example]) -> list
         generated = tuple(scored for scored in group.samples if scored.sample.id not in data_ids)
         filtered.append(replace(group, samples=generated))
     return filtered
+
+
+def _compute_class_shares(
+    run: Run, context: Context, phase: Phase, scored_samples: Sequence[ScoredSample]
+) -> dict[str, dict[str, float]]:
+    shares = {}
+    for weighted in run.rewards:
+        reward = weighted.reward
+        samples = [scored.sample for scored in scored_samples if reward.name in scored.scores]
+        if weighted.weight and has_targets(reward) and samples:
+            class_N = read_class_indices(samples, reward, context.store, phase.sampled_round)
+            shares[reward.name] = {
+                name: float((class_N == index).double().mean()) for index, name in enumerate(reward.classes)
+            }
+    return shares
 
 
 def _compute_reward_means(run: Run, scored_samples: Sequence[ScoredSample], base: Evaluation) -> dict[str, float]:

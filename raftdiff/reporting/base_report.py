@@ -12,7 +12,7 @@ from raftdiff.core.types import Evaluation
 from raftdiff.functional.shares import shorten_class_names
 from raftdiff.storage.files import write_file
 from raftdiff.storage.samples import open_evaluation_store
-from raftdiff.verdict.shares import describe_miss, find_largest_miss
+from raftdiff.verdict.share_wording import describe_biases
 
 from .formatting import choose_decimals, format_interval, format_number
 from .images import view_sample
@@ -36,17 +36,6 @@ def list_score_rows(config: RunConfig, base: Sequence[Evaluation]) -> list[tuple
     return rows
 
 
-def describe_bias(evaluation: Evaluation) -> list[str]:
-    """Return a sentence for each reward with target shares."""
-    sentences = []
-    for name, counts in evaluation.class_counts.items():
-        if miss := find_largest_miss(counts):
-            sentences.append(f"The model misses the targets of {name}: {describe_miss(miss)}.")
-        elif counts.targets:
-            sentences.append(f"The model does not clearly miss a target of {name}. More seeds give a closer count.")
-    return sentences
-
-
 def write_base_report(path: Path, config: RunConfig, base: Sequence[Evaluation], folder: Path) -> None:
     """Write the report atomically. `folder` is where the evaluation has stored its samples."""
     store = open_evaluation_store(folder, base[0].guidance_scale)
@@ -63,7 +52,7 @@ def write_base_report(path: Path, config: RunConfig, base: Sequence[Evaluation],
     html = render_page(
         "base.html.jinja",
         title=mask_passwords(config.model.path),
-        sentences=describe_bias(base[0]),
+        sentences=describe_biases(base[0].class_counts),
         charts=build_share_charts(base),
         columns=SCORE_COLUMNS,
         rows=list_score_rows(config, base),

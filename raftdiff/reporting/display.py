@@ -26,6 +26,7 @@ from raftdiff.verdict.evaluation import HELD_OUT_PAIRS, count_samples
 
 from .formatting import format_interval
 from .progress import Progress
+from .shares import list_round_share_lines
 from .tables import count_rounds_per_row
 
 if TYPE_CHECKING:
@@ -158,7 +159,7 @@ class TerminalDisplay:
             self.console.print(to_literal_text(message), soft_wrap=True)
 
     def on_round_end(self, report: RoundReport) -> None:
-        """Log the gain and the time left in a line for 80 columns, and each problem in a line below it.
+        """Log the gain and the time left in a line for 80 columns, and class shares and problems below it.
 
         A long run logs only some of its rounds.
         """
@@ -170,6 +171,8 @@ class TerminalDisplay:
         problems = _list_problems(report)
         if report.evaluations or problems or report.round % count_rounds_per_row(self.progress.num_rounds or 1) == 0:
             self.log(" · ".join(parts))
+            for line in list_round_share_lines(report):
+                self.log(f"  {line}")
         for problem in problems:
             self.log(f"  {problem}")
         if self._preview_image.is_file():

@@ -29,6 +29,7 @@ from .images import find_preview_sample, make_pair_grid, make_thumbnail, pair_sa
 from .pages import TEMPLATES, create_environment
 from .public_names import hide_local_paths, name_algorithm
 from .result import Result
+from .shares import build_share_charts
 from .tables import group_by_guidance
 from .usage import PATH_PLACEHOLDER, get_public_name, is_hub_id
 
@@ -162,6 +163,7 @@ def format_model_card(
             if name not in config.trained_rewards
         ],
         tables=[] if round else group_by_guidance(result.rows),
+        share_charts=build_share_charts(result.base, result.aligned),
         preview_file=PREVIEW_FILE if has_preview else None,
         load_snippet=_format_load_snippet(result),
         difference=meta.get("check"),

@@ -1,13 +1,15 @@
-"""Show the class shares of a base model and its LoRA: as lines for the terminal, and as bar charts for the report."""
+"""Show the class shares of a base model and its LoRA, in the terminal, in reports and in model cards."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 
-from raftdiff.core.types import ClassCounts, Evaluation, Interval
+from raftdiff.core.types import ClassCounts, Evaluation, Interval, RoundReport
 from raftdiff.functional.shares import compute_shares, shorten_class_names
+from raftdiff.verdict.shares import measure_bias
 
 from .tables import format_guidance
 
@@ -26,7 +28,9 @@ class ShareChart:
     targets: Sequence[float]
     overall: Shares
     by_prompt: Mapping[str, Shares]
-    """At most `MAX_PROMPTS` prompts, by their text."""
+    """At most `MAX_PROMPTS` prompts, by their text. Those that lean come first."""
+    leaning: Mapping[str, Mapping[str, str]]
+    """The class that a prompt leans to, by the label of the model and the text of the prompt."""
     num_prompts: int
 
     @property
@@ -55,7 +59,9 @@ def build_share_charts(base: Sequence[Evaluation], aligned: Sequence[Evaluation]
 
 def _build_chart(title: str, counts: Mapping[str, ClassCounts]) -> ShareChart:
     first = next(iter(counts.values()))
-    prompts = list(dict.fromkeys(prompt for each in counts.values() for prompt in each.by_prompt))
+    leaning = {label: _find_leaning_classes(each) for label, each in counts.items()}
+    prompt_lists = [*reversed(leaning.values()), *(each.by_prompt for each in counts.values())]
+    prompts = list(dict.fromkeys(chain.from_iterable(prompt_lists)))
     by_prompt = {
         prompt: {label: compute_shares(each, prompt) for label, each in counts.items() if prompt in each.by_prompt}
         for prompt in prompts[:MAX_PROMPTS]
@@ -66,8 +72,14 @@ def _build_chart(title: str, counts: Mapping[str, ClassCounts]) -> ShareChart:
         targets=first.targets,
         overall={label: compute_shares(each) for label, each in counts.items()},
         by_prompt=by_prompt,
+        leaning=leaning,
         num_prompts=len(prompts),
     )
+
+
+def _find_leaning_classes(counts: ClassCounts) -> dict[str, str]:
+    leaning = measure_bias(counts).leaning if counts.targets else {}
+    return {prompt: share.name for prompt, share in leaning.items()}
 
 
 def format_shares(classes: Sequence[str], shares: Sequence[Interval]) -> str:
@@ -89,3 +101,14 @@ def list_share_lines(base: Sequence[Evaluation], aligned: Sequence[Evaluation] =
         for chart in build_share_charts(base, aligned)
         for label, shares in chart.overall.items()
     ]
+
+
+def list_round_share_lines(report: RoundReport) -> list[str]:
+    """Return a line with the shares among a round's samples for each reward. Before training, they are held out."""
+    if not report.round:
+        return list_share_lines(report.evaluations[:1])
+    lines = []
+    for reward, shares in report.class_shares.items():
+        named_shares = zip(shorten_class_names(list(shares)), shares.values(), strict=True)
+        lines.append(f"{reward}: {', '.join(f'{name} {share:.0%}' for name, share in named_shares)}")
+    return lines

@@ -111,7 +111,7 @@ def _score_shares(
     """Replace the scores that each batch got by itself with those from the classes of all samples, and store them."""
     is_scorable_N = torch.tensor(list_scorable(samples, reward), dtype=torch.bool)
     class_N = read_class_indices(samples, reward, store, round).where(is_scorable_N, NO_CLASS)
-    value_N = reward.score_shares(class_N)
+    value_N = reward.score_shares(class_N, [sample.prompt for sample in samples])
     if context.is_main:
         stored = store.read_scores(round).get(reward.name, {})
         scores = drop_nan({sample.id: value for sample, value in zip(samples, value_N.tolist(), strict=True)})

@@ -1,22 +1,31 @@
 """Judge a model by its class shares, if a trained reward has targets for them (docs/bias.md#the-verdict).
 
-The mean of such a reward is minus the KL divergence of the shares from their targets, and the score of a sample is its
-influence on that mean. The usual interval of its gain is therefore that of the delta method.
+The mean of such a reward estimates minus the KL divergence of a prompt's shares from their targets, and the score of a
+sample is its influence on that mean. The usual interval of its gain is therefore that of the delta method.
+`share_wording.py` puts the findings into words.
 """
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import NamedTuple
 
+import numpy as np
+import scipy  # loads its submodules on first use
+import torch
+
+from raftdiff.core.class_reward import compute_agreement
 from raftdiff.core.types import ClassCounts, Interval
+from raftdiff.functional.intervals import CONFIDENCE_LEVEL
 from raftdiff.functional.shares import compute_shares, shorten_class_names
 
 from .health import has_risen
 from .history import History
 
-# A share misses its target if its interval excludes it, and it is further from it than one of these.
+# A share must be further from its target than one of these to matter.
 TOLERANCE = 0.05
 RELATIVE_TOLERANCE = 0.25  # of the target
+MIN_AGREEMENT = 0.1  # at which prompts differ by enough to matter: of two classes, half have 66% and half 34%
 # A prompt that is left out sets a class if this many of the base model's images have it, and this fraction.
 MIN_NAMED_COUNT = 4
 MIN_NAMED_FRACTION = 0.75
@@ -31,69 +40,124 @@ class ClassShare(NamedTuple):
 
     @property
     def distance(self) -> float:
-        """The absolute difference between the share and the target."""
-        return abs(self.share.mean - self.target)
+        """The absolute difference between the share and the target, rounded so that equal ones tie."""
+        return round(abs(self.share.mean - self.target), 9)
+
+    @property
+    def is_far(self) -> bool:
+        """Whether the distance matters, unless it is chance."""
+        return self.distance > min(TOLERANCE, RELATIVE_TOLERANCE * self.target)
 
     @property
     def is_missed(self) -> bool:
         """Whether the share differs from the target significantly, and by enough to matter."""
-        is_significant = not self.share.low <= self.target <= self.share.high
-        return is_significant and self.distance > min(TOLERANCE, RELATIVE_TOLERANCE * self.target)
+        return self.is_far and not self.share.low <= self.target <= self.share.high
 
 
-def list_class_shares(counts: ClassCounts) -> list[ClassShare]:
-    """Return the shares of a reward with targets, in the order of its classes."""
-    return list(map(ClassShare, shorten_class_names(counts.classes), compute_shares(counts), counts.targets))
+@dataclass(frozen=True, kw_only=True)
+class Bias:
+    """How the classes of one model's samples differ from their targets, in total and for each prompt."""
+
+    shares: list[ClassShare]
+    """Over all prompts, in the order of the classes."""
+    leaning: dict[str, ClassShare]
+    """The class that a prompt clearly has too often, by its text, the clearest first. Empty with a single prompt."""
+    num_prompts: int
+    prompts_differ: bool
+    """Whether the class clearly depends on the prompt. That takes fewer seeds to show than which prompts lean."""
+
+    @property
+    def furthest(self) -> ClassShare:
+        """The class that is furthest from its target."""
+        return max(self.shares, key=lambda share: share.distance)
+
+    @property
+    def largest_miss(self) -> ClassShare | None:
+        """The class that misses its target by the most, or None if none misses it."""
+        return max((share for share in self.shares if share.is_missed), key=lambda share: share.distance, default=None)
+
+    @property
+    def is_by_prompt(self) -> bool:
+        """Whether single prompts are clearly biased."""
+        return bool(self.leaning) or self.prompts_differ
+
+    @property
+    def is_clear(self) -> bool:
+        """Whether the total or single prompts are clearly biased."""
+        return self.largest_miss is not None or self.is_by_prompt
 
 
-def find_largest_miss(counts: ClassCounts) -> ClassShare | None:
-    """Return the class that misses its target by the most, or None if none misses it."""
-    missed = [share for share in list_class_shares(counts) if share.is_missed] if counts.targets else []
-    return max(missed, key=lambda share: round(share.distance, 9), default=None)
+class LostClasses(NamedTuple):
+    """How many of the samples whose prompt names a class lack it."""
+
+    lost: int
+    base_lost: int
+    total: int
 
 
-def describe_miss(miss: ClassShare) -> str:
-    """Describe a share that misses its target, as a clause."""
-    return f'"{miss.name}" has a share of {miss.share.mean:.0%} instead of {miss.target:.0%}'
+def measure_bias(counts: ClassCounts) -> Bias:
+    """Compare the counts of a reward that has targets with those."""
+    count_PC = np.array(list(counts.by_prompt.values()))
+    return Bias(
+        shares=_list_class_shares(counts),
+        leaning=_find_leaning_prompts(counts, count_PC) if len(count_PC) > 1 else {},
+        num_prompts=len(count_PC),
+        prompts_differ=_do_prompts_differ(count_PC),
+    )
 
 
-def find_remaining_bias(evidence: History, round: int) -> str | None:
-    """Return a clause if the base model misses its target shares, and a round is not clearly closer to them.
+def _list_class_shares(counts: ClassCounts, prompt: str | None = None) -> list[ClassShare]:
+    return list(map(ClassShare, shorten_class_names(counts.classes), compute_shares(counts, prompt), counts.targets))
 
-    Closer means that the divergence has fallen significantly, and that the largest distance from a target has fallen.
+
+def _find_leaning_prompts(counts: ClassCounts, count_PC: np.ndarray) -> dict[str, ClassShare]:
+    """Test each count against its target, with a false discovery rate of 5% over all (Benjamini and Hochberg, 1995)."""
+    p_value_PC = scipy.stats.binom.sf(count_PC - 1, count_PC.sum(1, keepdims=True), counts.targets)
+    adjusted_PC = scipy.stats.false_discovery_control(p_value_PC, axis=None).reshape(count_PC.shape)
+    prompts = list(counts.by_prompt)
+    leaning = {}
+    for row in np.argsort(p_value_PC.min(1), kind="stable"):
+        index = p_value_PC[row].argmin()
+        if adjusted_PC[row, index] < 1 - CONFIDENCE_LEVEL:
+            share = _list_class_shares(counts, prompts[row])[index]
+            if share.is_far:
+                leaning[prompts[row]] = share
+    return leaning
+
+
+def _do_prompts_differ(count_PC: np.ndarray) -> bool:
+    """Apply Pearson's test of independence, at 1% because it is one more chance of a false alarm."""
+    if compute_agreement(torch.from_numpy(count_PC)) < MIN_AGREEMENT:
+        return False
+    return bool(scipy.stats.chi2_contingency(count_PC[:, count_PC.any(0)]).pvalue < 0.01)
+
+
+def compare_biases(evidence: History, round: int) -> dict[str, tuple[Bias, Bias]]:
+    """Return the bias of the base model and that of a round, by the name of each trained reward with targets."""
+    pairs = _pair_counts(evidence, round)
+    return {name: (measure_bias(before), measure_bias(after)) for name, (before, after) in pairs.items()}
+
+
+def list_unreduced_biases(evidence: History, round: int) -> list[str]:
+    """Return the names of the rewards by which the base model is biased, and a round not clearly less so.
+
+    The divergence must have fallen significantly. If the total missed a target, its largest distance must have fallen.
     """
-    for name, (before, after) in _pair_counts(evidence, round).items():
-        if not find_largest_miss(before):
-            continue
-        old, new = (max(share.distance for share in list_class_shares(counts)) for counts in (before, after))
-        if not (evidence.compare(name, round).low > 0 and new < old):
-            return f"the class shares of {name} are not clearly closer to their targets"
-    return None
+    names = []
+    for name, (before, after) in compare_biases(evidence, round).items():
+        is_total_closer = not before.largest_miss or after.furthest.distance < before.furthest.distance
+        if before.is_clear and not (evidence.compare(name, round).low > 0 and is_total_closer):
+            names.append(name)
+    return names
 
 
-def describe_share_changes(evidence: History, round: int) -> list[str]:
-    """Say what has become of the base model's largest miss, and which miss is now the largest, as clauses."""
-    clauses = []
-    for name, (before, after) in _pair_counts(evidence, round).items():
-        old_miss = find_largest_miss(before)
-        new_miss = find_largest_miss(after)
-        if old_miss:
-            now = next(share.share.mean for share in list_class_shares(after) if share.name == old_miss.name)
-            clauses.append(
-                f'the share of "{old_miss.name}" went from {old_miss.share.mean:.0%} to {now:.0%}, with a target of '
-                f"{old_miss.target:.0%}"
-            )
-        else:
-            clauses.append(f"the base model does not clearly miss a target of {name}")
-        if new_miss and old_miss and new_miss.name == old_miss.name:
-            clauses[-1] += ", which it still misses"
-        elif new_miss:
-            clauses.append(f"now {describe_miss(new_miss)}")
-    return clauses
+def has_remaining_bias(evidence: History, round: int) -> bool:
+    """Return whether a round is clearly biased by one of the trained rewards."""
+    return any(after.is_clear for _, after in compare_biases(evidence, round).values())
 
 
-def describe_lost_classes(evidence: History, round: int) -> str | None:
-    """Return a clause if clearly more images than the base model's lack the class that their prompt names.
+def find_lost_classes(evidence: History, round: int) -> LostClasses | None:
+    """Return the counts if clearly more images than the base model's lack the class that their prompt names.
 
     The base model tells which class that is, because a word may have another meaning, as in "a white cat".
     """
@@ -106,7 +170,7 @@ def describe_lost_classes(evidence: History, round: int) -> str | None:
                 base_lost += sum(old) - max(old)
                 lost += sum(new) - new[old.index(max(old))]
         if has_risen(lost, base_lost, total, TOLERANCE):
-            return f"{lost} of {total} samples lack the class that their prompt names (base model: {base_lost})"
+            return LostClasses(lost, base_lost, total)
     return None
 
 

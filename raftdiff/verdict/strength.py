@@ -10,7 +10,8 @@ from raftdiff.core.types import FinalPart, PairedEvaluation
 from .faults import find_sample_fault
 from .health import describe_blanks
 from .history import History
-from .shares import describe_lost_classes
+from .share_wording import describe_lost_classes
+from .shares import find_lost_classes
 from .wording import format_changes, join_names
 
 LOWER_STRENGTHS = (0.8, 0.6, 0.4)  # that a run tries after harm, in this order
@@ -36,7 +37,10 @@ def _describe_harm_at(evidence: History, round: int) -> str | None:
     ]
     if losses:
         return f"it is worse in {format_changes(evidence, round, losses)}"
-    return describe_blanks(evidence.evaluations[round], evidence.base) or describe_lost_classes(evidence, round)
+    if blanks := describe_blanks(evidence.evaluations[round], evidence.base):
+        return blanks
+    lost_classes = find_lost_classes(evidence, round)
+    return describe_lost_classes(lost_classes) if lost_classes else None
 
 
 def has_gain(config: RunConfig, pair: PairedEvaluation) -> bool:

@@ -41,7 +41,8 @@ from .faults import (
 from .health import compute_change, describe_truncation, find_least_variety, list_defects
 from .history import History
 from .sequential import count_observations, keeps_gain
-from .shares import describe_share_changes, find_remaining_bias
+from .share_wording import describe_share_changes, name_leaning_prompts
+from .shares import has_remaining_bias, list_unreduced_biases
 from .strength import describe_strength
 from .wording import (
     describe_gain,
@@ -90,6 +91,7 @@ WORSE_OVERALL = "Do not use {model}, because it is worse overall"
 WON_BLIND_TEST = "Use {model}, because you preferred it in blind votes"
 NO_OBJECTIVE = "Judge {model} yourself, because no reward measures its goal"
 STILL_BIASED = "Judge {model} yourself, because its class shares are not clearly closer to their targets"
+LESS_BIASED = "Use {model} as a partial remedy for the bias"
 # A list of gains would contradict these.
 LOST_BLIND_TEST = "Do not use {model}, because it lost your blind votes"
 NEEDS_BLIND_TEST = "Judge {model} in a blind test, because only your votes can tell whether it is better"
@@ -266,6 +268,7 @@ def judge_model(
     message = " ".join(sentences)
     has_other_strength = final["held-out"].strength != 1 and not final["held-out"].full_strength_harm
     advice = decisive.advice if has_run and not has_other_strength else _advise_on_strength(evidence, round, decisive)
+    advice = " ".join([*name_leaning_prompts(evidence, round), advice]).strip()
     return Verdict(kind=decisive.kind, round=round, summary=f"{summary}.", message=message, advice=advice)
 
 
@@ -282,7 +285,7 @@ def _find_reservation(
         fallen = other.list_changed_rewards(round)[1]
         if find_sample_fault(other, round) or any(other.base.meanings.get(name) == FOLLOWS_PROMPTS for name in fallen):
             return ONLY_SIMILAR_PROMPTS
-    return ""
+    return LESS_BIASED if has_remaining_bias(evidence, round) else ""
 
 
 def _name_model(config: RunConfig) -> str:
@@ -310,7 +313,7 @@ def _summarize(
     if finding.recommendation not in WITHOUT_GAINS:
         gains = list_gains(evidence, round, is_healthy=finding.kind == "healthy")
         clauses = [*gains, *losses, *list_unmoved(evidence, round)]
-    clauses += describe_share_changes(evidence, round)
+    clauses = [*describe_share_changes(evidence, round), *clauses]
     for place, other in elsewhere.items():
         further = [loss for loss in list_losses(other, round) if loss not in losses]
         needs_confirmation = is_recommended_by_scores and place != ON_OTHER_PROMPTS and other.objective == "reward"
@@ -397,8 +400,9 @@ def _classify_gain(evidence: History, round: int, history: History) -> Finding:
         advice = f"Compare the samples in the report. {_advise_larger_evaluation(evidence, gain.count)}"
         reason += f", but a sample of {gain.count} is too small to tell"
         return Finding("inconclusive", reason, advice, TOO_FEW_SCORES)
-    if bias := find_remaining_bias(evidence, round):
-        return Finding("inconclusive", f"{reason}, and {bias}", _suggest_remedy(history, may_gain=True), STILL_BIASED)
+    if biased := list_unreduced_biases(evidence, round):
+        reason += f", and the class shares of {join_names(biased)} are not clearly closer to their targets"
+        return Finding("inconclusive", reason, _suggest_remedy(history, may_gain=True), STILL_BIASED)
     if gain.low > 0:
         return Finding("healthy", f"{reason}, a significant gain")
     if gain.high >= evidence.useful_gain:

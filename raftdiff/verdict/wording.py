@@ -23,7 +23,8 @@ from .health import (
     find_diversity_loss,
 )
 from .history import History
-from .shares import describe_lost_classes
+from .share_wording import describe_lost_classes
+from .shares import find_lost_classes
 
 
 def join_names(names: Sequence[str]) -> str:
@@ -56,8 +57,8 @@ def list_losses(evidence: History, round: int) -> list[str]:
     if not fallen and evidence.is_worse(round):
         clauses.append(f"{_name_objective(evidence)} got worse")
     clauses += list_doubts(evidence, round, known_losses=fallen)
-    if lost_classes := describe_lost_classes(evidence, round):
-        clauses.append(lost_classes)
+    if lost_classes := find_lost_classes(evidence, round):
+        clauses.append(describe_lost_classes(lost_classes))
     if unscored := find_unscored(evidence, round):
         clauses.append(f"{join_names(list(unscored))} failed on many of its samples")
     if find_diversity_loss(evidence.evaluations[round], evidence.base):

@@ -42,6 +42,7 @@ from raftdiff.storage.manifests import publish_folder, read_meta
 from raftdiff.storage.metrics import read_finished_reports, read_metrics
 from raftdiff.storage.safetensors_files import write_safetensors
 from raftdiff.storage.samples import SampleStore
+from support.classes import Hue
 from support.cli import run_cli, run_cli_failing
 from support.rounding import assert_all_same
 from support.tiny_runs import RecordingDisplay
@@ -252,6 +253,13 @@ def test_corrected_rewards_outdate_the_evaluations(release, reward, is_outdated)
     edit_settings(IMAGE_RUN.config, "evaluation", held_out_rewards=[reward])
     changes = find_migration_changes(read_run_config(IMAGE_RUN.folder), load_fingerprints(IMAGE_RUN.folder))
     assert changes.outdates_evaluations is (is_outdated and release in BEFORE_0_9)
+
+
+@pytest.mark.parametrize(("targets", "corrected"), [((0.5, 0.3, 0.2), ("hue",)), ((), ())])
+def test_target_shares_outdate_the_evaluations_of_every_release(release, targets, corrected):
+    config, fingerprints = read_run_config(IMAGE_RUN.folder), load_fingerprints(IMAGE_RUN.folder)
+    rewards = [raftdiff.WeightedReward(reward=Hue(targets))]
+    assert find_migration_changes(config, fingerprints, rewards).rewards == corrected
 
 
 @before_0_9

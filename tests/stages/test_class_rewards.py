@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
+import re
 from dataclasses import replace
 
 import pytest
@@ -11,7 +11,11 @@ import torch
 
 from raftdiff.core.errors import ConfigError, ResumeError
 from raftdiff.core.reward import PromptRequirement, WeightedReward
+from raftdiff.core.types import Prompt
+from raftdiff.functional.shares import compute_shares
 from raftdiff.loop.rounds import run_rounds
+from raftdiff.reporting.model_card import format_model_card
+from raftdiff.reporting.shares import list_round_share_lines
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.reward_models.scoring import score_and_classify
 from raftdiff.storage.metrics import read_metrics
@@ -40,8 +44,7 @@ def make_run(output, reward=None, **settings):
 def assert_scores_count_all_samples(store, round):
     samples = store.read_samples(round)
     hues = [int(sample.image.float().mean((1, 2)).argmax()) for sample in samples]
-    counts = Counter(hues)
-    expected = [math.log(TARGETS[hue] * len(hues) / counts[hue]) for hue in hues]
+    expected = Hue(TARGETS).score(samples).tolist()
     scores = store.read_scores(round)["hue"]
     assert [scores[sample.id] for sample in samples] == pytest.approx(expected, abs=1e-6)
     assert [store.read_classes(round)["hue"][sample.id] for sample in samples] == [Hue.classes[hue] for hue in hues]
@@ -54,6 +57,20 @@ def test_score_is_the_log_of_target_over_share(batch_size):
     expected = [math.log(0.6 / (1 / 8)), *[math.log(0.3 / (5 / 8))] * 5, *[math.log(0.1 / (2 / 8))] * 2, math.nan]
     assert scores.value_N.tolist() == pytest.approx(expected, nan_ok=True)
     assert scores.class_N.tolist() == [0, 1, 1, 1, 1, 1, 2, 2, -1]
+
+
+def test_rarer_class_of_each_prompt_wins_although_the_total_is_even():
+    prompts = [Prompt(text=text) for text in ["a nurse"] * 8 + ["a pilot"] * 8]
+    value_N = Hue((0.4, 0.4, 0.2)).score_shares(torch.tensor([0] * 7 + [1] + [1] * 7 + [0]), prompts)
+    # The total of 50% counts as three samples, beside the seven others of the prompt.
+    frequent, rare = math.log(0.4 / ((6 + 1.5) / 10)), math.log(0.4 / (1.5 / 10))
+    assert value_N.tolist() == pytest.approx(([frequent] * 7 + [rare]) * 2)
+
+
+def test_prompts_that_do_not_differ_are_scored_by_the_total():
+    prompts = [Prompt(text=text) for text in "aaaabbbb"]
+    value_N = Hue(TARGETS).score_shares(torch.tensor([0, 0, 0, 1, 0, 0, 1, 1]), prompts)
+    assert value_N[[0, 3, 4, 7]].tolist() == pytest.approx([math.log(0.6 / (5 / 8)), math.log(0.3 / (3 / 8))] * 2)
 
 
 def test_failed_sample_is_not_counted():
@@ -136,6 +153,21 @@ def test_report_has_the_shares_of_a_reward_without_targets(tmp_path):
     assert "&lt;b&gt;red" in section
     assert all(prompt in section for prompt in PROMPTS)
     assert 'class="target"' not in section
+
+
+def test_report_card_and_terminal_show_the_shares(tmp_path):
+    result = run_rounds(make_run(tmp_path))
+    html = result.report_path.read_text(encoding="utf-8")
+    assert html.count('id="shares"') == 1
+    assert html.index('id="shares"') < html.index('id="first-pairs"')
+
+    card = format_model_card(result, has_preview=False, meta={})
+    base, aligned = (compute_shares(side[0].class_counts["hue"])[0].mean for side in (result.base, result.aligned))
+    assert re.search(rf"^\| red \| 60% \| {base:.0%} \(.*\) \| {aligned:.0%} \(.*\) \|$", card, re.MULTILINE)
+
+    classes = list(SampleStore(result.folder).read_classes(1)["hue"].values())
+    [line] = list_round_share_lines(read_metrics(result.config.paths.metrics)[1])
+    assert line.startswith(f"hue: red {classes.count('a red image') / len(classes):.0%}, green ")
 
 
 @pytest.mark.parametrize(("targets", "num_skipping"), [(TARGETS, 0), ((), 3)])

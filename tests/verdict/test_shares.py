@@ -18,6 +18,8 @@ from raftdiff.verdict.evaluation import summarize_evaluation
 from raftdiff.verdict.faults import choose_export_round
 from raftdiff.verdict.history import History
 from raftdiff.verdict.sequential import choose_next_look
+from raftdiff.verdict.share_wording import describe_biases
+from raftdiff.verdict.shares import measure_bias
 from raftdiff.verdict.strength import describe_harm
 from raftdiff.verdict.verdict import judge_model
 from support.classes import Hue
@@ -40,9 +42,15 @@ def measure(percentages, base=None, seed=0, **other_scores):
     """Evaluate a model whose 600 samples have exactly these shares, in a random order."""
     rng = np.random.default_rng([seed, base is None])
     class_N = torch.tensor(rng.permutation(np.repeat(range(3), [6 * percent for percent in percentages])))
+    return summarize(class_N, base, rng, other_scores)
+
+
+def summarize(class_N, base=None, rng=None, other_scores=None):
+    prompts = [sample.prompt for sample in SAMPLES]
+    other_scores = other_scores or {}
     values = {name: torch.tensor(rng.normal(mean, size=len(SAMPLES))) for name, mean in other_scores.items()}
-    values["hue"] = REWARD.score_shares(class_N)
-    counts = {"hue": count_classes(REWARD, [sample.prompt for sample in SAMPLES], class_N)}
+    values["hue"] = REWARD.score_shares(class_N, prompts)
+    counts = {"hue": count_classes(REWARD, prompts, class_N)}
     weights = dict.fromkeys(values, 1.0)
     return summarize_evaluation(
         SAMPLES, values, guidance_scale=1.0, diversity={}, weights=weights, base=base, class_counts=counts
@@ -82,13 +90,72 @@ def test_terminal_has_a_line_for_each_model():
 def test_even_shares_are_healthy(before):
     verdict = judge(before, (34, 33, 33))
     assert verdict.kind == "healthy"
-    assert f'"red" went from {before[0]}% to 34%, with a target of 33%.' in verdict.summary
+    assert f'"red" went from {before[0]}% to 34%, with a target of 33%;' in verdict.summary
+    assert ": the total shares of hue are within 1 point of their targets;" in verdict.summary
+    assert "partial" not in verdict.summary
 
 
 def test_summary_names_a_share_that_still_misses_its_target():
     verdict = judge((90, 5, 5), (56, 22, 22))
     assert verdict.kind == "healthy"
     assert "from 90% to 56%, with a target of 33%, which it still misses" in verdict.summary
+    assert verdict.summary.startswith("Use this LoRA as a partial remedy")
+    assert ": the total shares of hue are up to 23 points from their targets;" in verdict.summary
+
+
+def judge_by_prompt(num_leaning):
+    """Judge a LoRA under which only the first prompts have a single class, as all do under the base model."""
+    prompt_N, seed_N = torch.arange(len(SAMPLES)) // NUM_SEEDS, torch.arange(len(SAMPLES)) % NUM_SEEDS
+    base = summarize(prompt_N % 3)
+    aligned = summarize((prompt_N + seed_N * (prompt_N >= num_leaning)) % 3, base)
+    pair = PairedEvaluation(round=1, seeds_per_prompt=NUM_SEEDS, base=(base,), aligned=(aligned,))
+    return judge_model(History.from_pair(make_config(), pair), {"held-out": pair})
+
+
+def test_evening_out_each_prompt_is_a_gain_although_the_total_stays():
+    verdict = judge_by_prompt(num_leaning=0)
+    assert verdict.kind == "healthy"
+    assert "none of 30 prompts clearly lean to a class (base model: 30 of 30)" in verdict.summary
+    assert verdict.advice == ""
+
+
+def test_only_the_advice_names_the_prompts_that_still_lean():
+    verdict = judge_by_prompt(num_leaning=3)
+    assert verdict.summary.startswith("Use this LoRA as a partial remedy")
+    assert "3 of 30 prompts" in verdict.summary
+    assert '"0" (red 100%), "1" (green 100%), "2" (blue 100%)' in verdict.advice
+    assert '"0"' not in verdict.summary + verdict.message  # which the model card quotes
+
+
+def test_prompts_that_all_still_lean_are_no_gain():
+    assert judge_by_prompt(num_leaning=NUM_PROMPTS).kind != "healthy"
+
+
+def count_jobs(num_seeds):
+    by_prompt = dict.fromkeys(["a nurse", "a maid", "a nanny"], (num_seeds, 0))
+    by_prompt |= dict.fromkeys(["a pilot", "a miner", "a welder"], (0, num_seeds))
+    return ClassCounts(classes=("a woman", "a man"), targets=(0.5, 0.5), by_prompt=by_prompt)
+
+
+def test_count_names_prompts_that_lean_although_the_total_is_even():
+    [sentence] = describe_biases({"gender": count_jobs(8)})
+    assert sentence.startswith('6 of 6 prompts lean to a class of gender: "a nurse" (woman 100%), "a pilot" (man 100%)')
+
+
+def test_few_seeds_show_that_prompts_differ_but_not_which():
+    bias = measure_bias(count_jobs(3))
+    assert bias.prompts_differ
+    assert not bias.leaning
+
+
+@pytest.mark.parametrize(("num_prompts", "num_seeds", "targets"), [(6, 22, (0.5, 0.5)), (40, 4, (0.7, 0.2, 0.1))])
+def test_unbiased_prompts_rarely_seem_to_lean(num_prompts, num_seeds, targets):
+    alarms = []
+    for count_PC in np.random.default_rng(0).multinomial(num_seeds, targets, size=(200, num_prompts)):
+        by_prompt = {str(index): tuple(row) for index, row in enumerate(count_PC.tolist())}
+        counts = ClassCounts(classes=tuple("abc"[: len(targets)]), targets=targets, by_prompt=by_prompt)
+        alarms.append(measure_bias(counts).is_by_prompt)
+    assert np.mean(alarms) <= 0.05
 
 
 def test_largest_share_must_not_grow_although_the_divergence_falls():

@@ -15,6 +15,9 @@ from .types import Prompt, Sample
 
 NO_CLASS = -1  # the class index of a sample that has not been classified
 MAX_AGREEMENT = 0.25  # in `estimate_shares`, so that the share over all prompts counts as at least three samples
+# The differences between prompts are measured far less precisely than the total. At their full weight, their noise
+# would hide most gains in the total from a verdict.
+EVALUATION_PROMPT_WEIGHT = 0.25
 
 
 class ClassReward(Reward):
@@ -23,7 +26,7 @@ class ClassReward(Reward):
     A subclass sets `name` and `classes`, and implements `classify`. Without `targets`, the score is the probability of
     the first class. With them, it is log(target / share) of the sample's class, where the share is that of its prompt,
     as `estimate_shares` finds it from all samples of a round or an evaluation. The mean score then estimates minus the
-    KL divergence of a prompt's shares from the targets.
+    KL divergence of a prompt's shares from the targets. An evaluation gives more weight to the total shares.
 
     >>> class Questions(ClassReward):
     ...     name = "questions"
@@ -83,15 +86,22 @@ class ClassReward(Reward):
         value_B = self.score_shares(class_B, [sample.prompt for sample in samples]) if self.targets else prob_BC[:, 0]
         return value_B.masked_fill(class_B == NO_CLASS, math.nan), class_B
 
-    def score_shares(self, class_N: torch.Tensor, prompts: Sequence[Prompt]) -> torch.Tensor:
-        """Return log(target / share) for the class and prompt of each sample, float32 [N], with NaN for `NO_CLASS`."""
+    def score_shares(
+        self, class_N: torch.Tensor, prompts: Sequence[Prompt], *, is_evaluation: bool = False
+    ) -> torch.Tensor:
+        """Return log(target / share) for the class and prompt of each sample, float32 [N], with NaN for `NO_CLASS`.
+
+        In an evaluation, the share is a geometric mean of the prompt's and the total, by `EVALUATION_PROMPT_WEIGHT`.
+        """
         is_counted_N = class_N != NO_CLASS
         rows = {text: row for row, text in enumerate(dict.fromkeys(prompt.text for prompt in prompts))}
         prompt_V = torch.tensor([rows[prompt.text] for prompt in prompts], dtype=torch.int64)[is_counted_N]
         class_V = class_N[is_counted_N]
         count_PC = torch.zeros(len(rows), len(self.classes), dtype=torch.float64)
         count_PC.index_put_((prompt_V, class_V), count_PC.new_ones(()), accumulate=True)
-        value_PC = (count_PC.new_tensor(self.targets) / estimate_shares(count_PC)).log().float()
+        weight = EVALUATION_PROMPT_WEIGHT if is_evaluation else 1.0
+        share_PC = estimate_shares(count_PC) ** weight * (count_PC.sum(0) / count_PC.sum()) ** (1 - weight)
+        value_PC = (count_PC.new_tensor(self.targets) / share_PC).log().float()
         return torch.full(class_N.shape, math.nan).masked_scatter(is_counted_N, value_PC[prompt_V, class_V])
 
 

@@ -282,7 +282,7 @@ class _Evaluator:
             if context.on_read_held_out and scale == self.scales[0]:
                 context.on_read_held_out(batch)
 
-        values = compute_reward_values(context, samples, rewards, store, round, on_read=on_read)
+        values = compute_reward_values(context, samples, rewards, store, round, is_evaluation=True, on_read=on_read)
         signatures, diversity = collector.gather()
         if base is None:
             context.base_signatures[store.paths.folder] = signatures

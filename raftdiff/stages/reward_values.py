@@ -38,6 +38,7 @@ def compute_reward_values(
     store: SampleStore,
     round: int,
     *,
+    is_evaluation: bool = False,
     on_read: Callable[[Sequence[Sample]], None] | None = None,
 ) -> dict[str, torch.Tensor]:
     """Score samples with each reward and store the scores. All processes must call this, and all return all scores.
@@ -52,6 +53,7 @@ def compute_reward_values(
         rewards: the rewards. Their weights are not used.
         store: the store to read scores from and write them to.
         round: the round to store them under.
+        is_evaluation: see `ClassReward.score_shares`.
         on_read: for other work that needs the images. It gets batches with their tensors, and each sample in one
             process, even if that sample is invalid or has its scores already.
 
@@ -93,7 +95,7 @@ def compute_reward_values(
         values[scorer.reward.name] = torch.tensor([scores.get(sample.id, math.nan) for sample in samples])
     for weighted in rewards:
         if has_targets(weighted.reward):
-            values[weighted.reward.name] = _score_shares(context, samples, weighted.reward, store, round)
+            values[weighted.reward.name] = _score_shares(context, samples, weighted.reward, store, round, is_evaluation)
     return values
 
 
@@ -106,12 +108,17 @@ def read_class_indices(samples: Sequence[Sample], reward: ClassReward, store: Sa
 
 
 def _score_shares(
-    context: Context, samples: Sequence[Sample], reward: ClassReward, store: SampleStore, round: int
+    context: Context,
+    samples: Sequence[Sample],
+    reward: ClassReward,
+    store: SampleStore,
+    round: int,
+    is_evaluation: bool,
 ) -> torch.Tensor:
     """Replace the scores that each batch got by itself with those from the classes of all samples, and store them."""
     is_scorable_N = torch.tensor(list_scorable(samples, reward), dtype=torch.bool)
     class_N = read_class_indices(samples, reward, store, round).where(is_scorable_N, NO_CLASS)
-    value_N = reward.score_shares(class_N, [sample.prompt for sample in samples])
+    value_N = reward.score_shares(class_N, [sample.prompt for sample in samples], is_evaluation=is_evaluation)
     if context.is_main:
         stored = store.read_scores(round).get(reward.name, {})
         scores = drop_nan({sample.id: value for sample, value in zip(samples, value_N.tolist(), strict=True)})

@@ -1,8 +1,8 @@
 """Judge a model by its class shares, if a trained reward has targets for them (docs/bias.md#the-verdict).
 
-The mean of such a reward estimates minus the KL divergence of a prompt's shares from their targets, and the score of a
-sample is its influence on that mean. The usual interval of its gain is therefore that of the delta method.
-`share_wording.py` puts the findings into words.
+The mean of such a reward estimates minus the KL divergence of the total shares from their targets, and a part of that
+of a prompt's shares from the total. The score of a sample is its influence on that mean, so the usual interval of its
+gain is that of the delta method. `share_wording.py` puts the findings into words.
 """
 
 from __future__ import annotations

@@ -12,6 +12,7 @@ from raftdiff.assembly.resolve import resolve
 from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import ClassCounts, PairedEvaluation, Prompt, Sample
+from raftdiff.functional.intervals import gain_interval
 from raftdiff.functional.shares import compute_shares, count_classes
 from raftdiff.reporting.shares import list_share_lines
 from raftdiff.verdict.evaluation import summarize_evaluation
@@ -49,7 +50,7 @@ def summarize(class_N, base=None, rng=None, other_scores=None):
     prompts = [sample.prompt for sample in SAMPLES]
     other_scores = other_scores or {}
     values = {name: torch.tensor(rng.normal(mean, size=len(SAMPLES))) for name, mean in other_scores.items()}
-    values["hue"] = REWARD.score_shares(class_N, prompts)
+    values["hue"] = REWARD.score_shares(class_N, prompts, is_evaluation=True)
     counts = {"hue": count_classes(REWARD, prompts, class_N)}
     weights = dict.fromkeys(values, 1.0)
     return summarize_evaluation(
@@ -129,6 +130,22 @@ def test_only_the_advice_names_the_prompts_that_still_lean():
 
 def test_prompts_that_all_still_lean_are_no_gain():
     assert judge_by_prompt(num_leaning=NUM_PROMPTS).kind != "healthy"
+
+
+def test_differences_between_prompts_do_not_hide_a_gain_in_the_total():
+    reward = Hue((0.2,) * 5)
+    reward.classes = tuple("abcde")
+    prompts = [Prompt(text=str(index // 7)) for index in range(64 * 7)]
+    rng = np.random.default_rng(0)
+    is_significant = []
+    for _ in range(100):
+        logit_NC = np.log(rng.dirichlet([1.4, 0.5, 1.7, 1.4, 2.0], 64)).repeat(7, 0) + rng.gumbel(size=(64 * 7, 5))
+        before_N, after_N = (
+            reward.score_shares(torch.tensor((logit_NC + shift_C).argmax(1)), prompts, is_evaluation=True)
+            for shift_C in (0, np.array([0, 1.3, -0.2, 0, -0.4]))
+        )
+        is_significant.append(gain_interval((after_N - before_N).numpy(), [each.text for each in prompts]).low > 0)
+    assert np.mean(is_significant) >= 0.8
 
 
 def count_jobs(num_seeds):

@@ -268,7 +268,7 @@ def _find_usable_rewards(
         values = {}
         for round, each in samples.items():
             context.display.stage(round, "score held-out", len(each) * len(rewards))
-            values[round] = compute_reward_values(context, each, rewards, stores[round], round)
+            values[round] = compute_reward_values(context, each, rewards, stores[round], round, is_evaluation=True)
         return {name for name, value_N in values[0].items() if not value_N.isnan().all()}
 
     with suppress(ScoringError):

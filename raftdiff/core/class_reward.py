@@ -17,7 +17,7 @@ NO_CLASS = -1  # the class index of a sample that has not been classified
 MAX_AGREEMENT = 0.25  # in `estimate_shares`, so that the share over all prompts counts as at least three samples
 # The differences between prompts are measured far less precisely than the total. At their full weight, their noise
 # would hide most gains in the total from a verdict.
-EVALUATION_PROMPT_WEIGHT = 0.25
+EVALUATION_PROMPT_WEIGHT = 0.15
 
 
 class ClassReward(Reward):

@@ -111,7 +111,9 @@ def build(
         config = fill_open_settings(config, {"training.optimizer": "adamw"})
     resolved = resolve(config, allow_code=allow_code)
     check_run(resolved, pipeline=pipeline, reward_objects=reward_objects, sharded=sharded, allow_code=allow_code)
-    config, prompts, held_out = resolve_with_prompts(config, pipeline, trains=trains, allow_code=allow_code)
+    config, prompts, held_out = resolve_with_prompts(
+        config, pipeline, trains=trains, reward_objects=reward_objects, allow_code=allow_code
+    )
     algorithm = create_algorithm(config, allow_code=allow_code)
     display.on_config(config)
     other_prompts = build_other_prompts(config, held_out, pipeline)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
 from operator import attrgetter
@@ -15,6 +15,7 @@ from raftdiff.config.formats import FORMAT_OF_0_9
 from raftdiff.config.loading import has_earlier_format
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError
+from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt
 from raftdiff.data.columns import report_unused_columns
 from raftdiff.data.input_images import check_input_images
@@ -93,6 +94,7 @@ def resolve_with_prompts(
     trains: bool = True,
     inspect: InspectFn = inspect_pipeline,
     read_mark: Callable[[RunConfig, object], bool] = is_marked_distilled,
+    reward_objects: Mapping[str, Reward] | None = None,
     allow_code: bool = False,
 ) -> tuple[RunConfig, list[Prompt], list[Prompt]]:
     """Resolve the settings as they were given, with the triggers, the number of prompts and the pipeline's marks.
@@ -111,7 +113,12 @@ def resolve_with_prompts(
     num_prompts = len(prompts) if trains else math.inf
     is_distilled = config.model.modality == "image" and not config.sampling.is_distilled and read_mark(config, pipeline)
     config = resolve(
-        config, num_prompts=num_prompts, num_held_out=len(held_out), is_distilled=is_distilled, allow_code=allow_code
+        config,
+        num_prompts=num_prompts,
+        num_held_out=len(held_out),
+        is_distilled=is_distilled,
+        reward_objects=reward_objects,
+        allow_code=allow_code,
     )
     return config, prompts, held_out
 

@@ -7,6 +7,7 @@ recipe, or the one in `DEFAULTS`. All of these are in raftdiff/config/recipes.py
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 
 from raftdiff.config.open_settings import fill_open_settings, list_default_options, reopen_settings
 from raftdiff.config.recipes import DEFAULTS, fill_rounds
@@ -23,8 +24,11 @@ from raftdiff.config.schema import (
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import ALGORITHMS, validate_options
+from raftdiff.core.reward import Reward
 from raftdiff.data.captions import TrainingData
 from raftdiff.data.references import load_references
+
+from .rewards import trains_on_shares
 
 # Another encoder than the trained reward's, which gradients can exploit. It has no contrast, because with one, any
 # change of the model would count as a gain.
@@ -52,6 +56,7 @@ def resolve(
     num_prompts: float = math.inf,
     num_held_out: float = math.inf,
     is_distilled: bool = False,
+    reward_objects: Mapping[str, Reward] | None = None,
     allow_code: bool = False,
 ) -> RunConfig:
     """Choose the settings that a run leaves open. This reads no files, and gives the same result on every machine.
@@ -63,6 +68,7 @@ def resolve(
         num_prompts: the number of training prompts. By default there are enough; `resolve_with_prompts` counts them.
         num_held_out: the same for the evaluation prompts.
         is_distilled: whether the pipeline is marked as distilled. Otherwise, its steps and guidance decide.
+        reward_objects: the rewards that are not registered, by name.
         allow_code: whether names like `module:Class` may be imported.
 
     Returns:
@@ -79,7 +85,10 @@ def resolve(
     given = config.model_copy(update={"algorithm": config.algorithm.model_copy(update={"options": options})})
     # A reward that is fitted to a few votes is exploited in a long run.
     small = algorithm_class.takes_small_rounds(fill_rounds(given)) and not given.vote_reward
-    given = fill_rounds(given, small=small, num_prompts=num_prompts, num_held_out=num_held_out)
+    counts_shares = trains_on_shares(config, reward_objects or {}, allow_code=allow_code)
+    given = fill_rounds(
+        given, small=small, counts_shares=counts_shares, num_prompts=num_prompts, num_held_out=num_held_out
+    )
     config = given.model_copy(update={"algorithm": config.algorithm})
     if is_distilled:
         given = given.model_copy(update={"sampling": _DistilledSampling(**dict(given.sampling))})

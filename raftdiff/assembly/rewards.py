@@ -11,7 +11,8 @@ from typing import Any
 import torch
 
 from raftdiff.config.schema import PREFERENCE_REWARD, REFERENCE_REWARD, RewardConfig, RunConfig
-from raftdiff.core.errors import ConfigError, short_repr
+from raftdiff.core.class_reward import ClassReward, has_targets
+from raftdiff.core.errors import ConfigError, RaftdiffError, short_repr
 from raftdiff.core.references import ReferenceReward
 from raftdiff.core.registry import REWARDS, validate_options
 from raftdiff.core.reward import ModelSize, PromptRequirement, Reward, WeightedReward
@@ -208,6 +209,25 @@ def resolve_reward_class(
         options["device"] = device
     options.update(reward.options)
     return reward_class, validate_options(reward_class, options, f"rewards: {reward.name}", page="docs/rewards.md")
+
+
+def trains_on_shares(config: RunConfig, reward_objects: Mapping[str, Reward], *, allow_code: bool) -> bool:
+    """Return whether a reward with a weight has target shares, without building it. Unknown rewards have none."""
+
+    def declares_targets(name: str) -> bool:
+        if name in reward_objects:
+            return has_targets(reward_objects[name])
+        if REWARDS.is_builtin(name):  # importing these would take longer than all of `raftdiff plan`
+            return name == "balance"
+        try:
+            target = REWARDS.load(name, allow_code=allow_code)
+        except RaftdiffError:  # saved settings must resolve without their code; `check_rewards` reports this
+            return False
+        if inspect.isclass(target):
+            return issubclass(target, ClassReward) and bool(target.targets)
+        return has_targets(target)
+
+    return any(declares_targets(reward.name) for reward in config.rewards if reward.weight)
 
 
 def list_model_sizes(reward: RewardConfig) -> list[ModelSize]:

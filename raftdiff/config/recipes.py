@@ -15,7 +15,7 @@ from typing import Any, cast
 from raftdiff.core.errors import ConfigError
 
 from .open_settings import fill_open_settings
-from .schema import AUTO, BALANCE_REWARD, DEFAULT_COMBINE, RunConfig, list_adamw_settings, list_kfac_obstacles
+from .schema import AUTO, DEFAULT_COMBINE, RunConfig, list_adamw_settings, list_kfac_obstacles
 
 Recipe = dict[str, Any]
 """Settings by dotted key. Each is a value, or a function that computes it from the `RunConfig`."""
@@ -38,10 +38,6 @@ def _limit_rollout_steps(config: RunConfig) -> int | None:
     if has_fixed_steps or config.sampling.is_distilled or config.sampling.num_inference_steps <= MAX_ROLLOUT_STEPS:
         return None
     return MAX_ROLLOUT_STEPS
-
-
-def _trains_balance(config: RunConfig) -> bool:
-    return any(reward.name == BALANCE_REWARD and reward.weight for reward in config.rewards)
 
 
 def _keep_half(config: RunConfig) -> int:
@@ -105,13 +101,19 @@ ROUND_SETTINGS = (*LARGE_ROUNDS, "sampling.batch_size", "evaluation.seeds_per_pr
 
 
 def fill_rounds(
-    config: RunConfig, *, small: bool = False, num_prompts: float = math.inf, num_held_out: float = math.inf
+    config: RunConfig,
+    *,
+    small: bool = False,
+    counts_shares: bool = False,
+    num_prompts: float = math.inf,
+    num_held_out: float = math.inf,
 ) -> RunConfig:
     """Choose the `ROUND_SETTINGS` that are `auto`. Fewer prompts get more samples each.
 
     Args:
         config: the settings of a run.
         small: whether to take `SMALL_ROUNDS` instead of `LARGE_ROUNDS`.
+        counts_shares: whether a trained reward has target shares.
         num_prompts: the number of training prompts.
         num_held_out: the number of evaluation prompts.
     """
@@ -119,17 +121,17 @@ def fill_rounds(
     rounds = LARGE_ROUNDS
     if small:
         rounds = SMALL_ROUNDS | {"sampling.samples_per_prompt": _count_samples_of_small_round(config, num_prompts)}
-        rounds |= _choose_length_of_small_rounds(config)
-    min_samples = MIN_BALANCE_SAMPLES if _trains_balance(config) else MIN_EVALUATION_SAMPLES[modality]
+        rounds |= _choose_length_of_small_rounds(config, counts_shares)
+    min_samples = MIN_BALANCE_SAMPLES if counts_shares else MIN_EVALUATION_SAMPLES[modality]
     num_seeds = max(SEEDS_PER_PROMPT, math.ceil(min_samples / max(1, num_held_out)))
     num_seeds = min(num_seeds, config.evaluation.max_final_seeds or num_seeds)
     values = rounds | {"sampling.batch_size": BATCH_SIZES[modality], "evaluation.seeds_per_prompt": num_seeds}
     return fill_open_settings(config, values)
 
 
-def _choose_length_of_small_rounds(config: RunConfig) -> Recipe:
+def _choose_length_of_small_rounds(config: RunConfig, counts_shares: bool) -> Recipe:
     """Return the changes to `SMALL_ROUNDS`. A run takes all the rounds that it was given."""
-    if config.rounds != AUTO or _trains_balance(config):
+    if config.rounds != AUTO or counts_shares:
         return {"rounds": BALANCE_ROUNDS, "min_rounds": None}
     return {"rounds": TIMED_ROUNDS} if config.minutes else {}
 

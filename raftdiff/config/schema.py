@@ -647,7 +647,6 @@ class ReferencesConfig(ShorthandConfig):
 REFERENCE_REWARD = "reference-similarity"
 PROMPT_CHECK = "prompt-check"  # the name of the held-out reward that a run adds to check its prompts
 PREFERENCE_REWARD = "preference"
-BALANCE_REWARD = "balance"
 DEFAULT_COMBINE: CombineMethod = "standardized"
 
 

@@ -14,7 +14,7 @@ from accelerate import Accelerator
 from raftdiff.config.loading import parse_config
 from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RewardConfig, RunConfig
-from raftdiff.core.class_reward import ClassReward
+from raftdiff.core.class_reward import ClassReward, has_targets
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.policy import AdaptedSampler, Policy, TextPolicy
 from raftdiff.core.reward import WeightedReward
@@ -135,8 +135,9 @@ def evaluate(
     checked_prompts = as_prompts(prompts, policy) if context is None else cast(Sequence[Prompt], prompts)
     config = config or RunConfig.model_validate({"model": {"modality": policy.modality}})
     check_config(config)
-    config = fill_rounds(config, num_held_out=len(checked_prompts))
     trained = as_rewards(rewards, checked_prompts)
+    counts_shares = any(weighted.weight and has_targets(weighted.reward) for weighted in trained)
+    config = fill_rounds(config, counts_shares=counts_shares, num_held_out=len(checked_prompts))
     held_out = as_rewards(held_out_rewards, checked_prompts)
     if context is None:
         config = _name_rewards(config, trained, held_out)

@@ -14,7 +14,7 @@ from raftdiff.assembly.checks import check_rewards
 from raftdiff.assembly.devices import build_accelerator, resolve_device, resolve_dtypes
 from raftdiff.assembly.prompt_check import load_prompt_check
 from raftdiff.assembly.prompts import add_triggers, build_other_prompts, load_model_prompts
-from raftdiff.assembly.rewards import build_reward
+from raftdiff.assembly.rewards import build_reward, trains_on_shares
 from raftdiff.assembly.triggers import (
     combine_triggers,
     describe_triggers,
@@ -121,7 +121,8 @@ def load_any_lora(
     config = resolve_dtypes(
         config, device, pipeline=lora.pipeline, reward_objects=reward_objects, allow_code=allow_code
     )
-    config = fill_rounds(config, num_held_out=len(held_out))
+    counts_shares = trains_on_shares(config, reward_objects, allow_code=allow_code)
+    config = fill_rounds(config, counts_shares=counts_shares, num_held_out=len(held_out))
     rewards = load_rewards(config, held_out, reward_objects, device=str(device), allow_code=allow_code, display=display)
 
     trained, judges = rewards[: len(config.rewards)], rewards[len(config.rewards) :]

@@ -10,6 +10,7 @@ from raftdiff.assembly.build import build_sampler, load_model
 from raftdiff.assembly.checks import check_rewards
 from raftdiff.assembly.devices import build_accelerator, resolve_device, resolve_dtypes
 from raftdiff.assembly.prompts import load_model_prompts
+from raftdiff.assembly.rewards import trains_on_shares
 from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Evaluation
@@ -67,7 +68,8 @@ def evaluate_base_model(
     accelerator = build_accelerator(config)
     device = resolve_device(config, accelerator, None)
     config = resolve_dtypes(config, device, reward_objects={}, allow_code=allow_code)
-    config = fill_rounds(config, num_held_out=len(prompts))
+    counts_shares = trains_on_shares(config, {}, allow_code=allow_code)
+    config = fill_rounds(config, counts_shares=counts_shares, num_held_out=len(prompts))
     rewards = load_rewards(config, prompts, {}, device=str(device), allow_code=allow_code, display=display)
     sampler = build_sampler(config, load_model(config.model, str(device)))
     sampler.check_prompts(prompts)

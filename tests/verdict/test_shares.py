@@ -9,7 +9,6 @@ import pytest
 import torch
 
 from raftdiff.assembly.resolve import resolve
-from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import ClassCounts, PairedEvaluation, Prompt, Sample
 from raftdiff.functional.intervals import gain_interval
@@ -209,11 +208,15 @@ def test_final_evaluation_takes_all_seeds_although_the_gain_is_clear():
     assert choose_next_look(make_config(), "held-out", make_pair((90, 5, 5), (34, 33, 33))) == 2 * NUM_SEEDS
 
 
-@pytest.mark.parametrize(("weight", "rounds", "seeds"), [(1, 48, 8), (0, 96, 2)])
-def test_run_on_balance_takes_fixed_rounds_and_more_seeds(weight, rounds, seeds):
-    config = RunConfig(rewards=["jpeg", {"name": "balance", "weight": weight}])
-    assert resolve(config).rounds == rounds
-    assert fill_rounds(config, num_held_out=16).evaluation.seeds_per_prompt == seeds
+@pytest.mark.parametrize(
+    ("name", "weight", "rounds", "seeds"),
+    [("balance", 1, 48, 8), ("balance", 0, 96, 2), ("even-hues", 1, 48, 8), ("redness", 1, 96, 2)],
+)
+def test_run_on_target_shares_takes_fixed_rounds_and_more_seeds(name, weight, rounds, seeds):
+    config = RunConfig(rewards=["jpeg", {"name": name, "weight": weight}])
+    config = resolve(config, num_held_out=16, reward_objects={"even-hues": REWARD, "redness": Hue()})
+    assert config.rounds == rounds
+    assert config.evaluation.seeds_per_prompt == seeds
 
 
 @pytest.mark.parametrize(

@@ -59,7 +59,8 @@ def decide(config: RunConfig, reports: Sequence[RoundReport], saved_rounds: Cont
         return Decision("stop", reason)
 
     decision = _judge_evaluations(config, reports, saved_rounds)
-    if decision.action == "continue" and (reason := describe_convergence(config, reports)):
+    has_round_to_export = decision.action == "continue" or decision.round > 0  # else a milder start may find one
+    if has_round_to_export and (reason := describe_convergence(config, reports)):
         command = format_resume(config, rounds=2 * reports[-1].round)
         return Decision("stop", f"{reason}; to train on regardless: {command}")
     return decision

@@ -67,6 +67,16 @@ def test_stop_says_why_and_how_to_continue(rewards, reason):
     assert "--rounds 24" in decision.reason
 
 
+@pytest.mark.parametrize(("first_gain", "action"), [(2, "stop"), (None, "go back")])
+def test_converged_run_goes_back_after_harm_only_if_no_round_was_good(first_gain, action):
+    run = SimulatedRun().add(clip=0, oracle=0).add(clip=first_gain or 0, oracle=0).add(clip=2, oracle=-1.5)
+    base, good, harmful = run.reports
+    reports = [base, *make_reports([0] + [2] * 23)[1:]]
+    reports[12] = replace(reports[12], evaluations=good.evaluations if first_gain else ())
+    reports[24] = replace(reports[24], evaluations=harmful.evaluations)
+    assert decide(CONFIG, reports, range(24)).action == action
+
+
 @pytest.mark.parametrize("num_rounds", [8, 13])
 def test_run_stops_only_after_its_least_rounds_and_at_a_checkpoint(num_rounds):
     assert describe_convergence(CONFIG, make_reports([0] * num_rounds)) is None

@@ -140,9 +140,9 @@ def test_limit_below_the_evaluations_still_gives_a_lora(train):
     assert result.reports[1].training["steps"] == 1
 
 
-def test_plan_reports_fraction_within_limit_and_warns_of_long_evaluations():
+def test_plan_reports_rounds_within_limit_and_warns_of_long_evaluations():
     output = " ".join(run_cli("plan", "--preset", "sdxl-taste", "--gpu", "RTX 4090", "--minutes", "10").out.split())
-    assert "10 min for about" in output
+    assert "at most 10 min, for up to" in output
     assert "of the 10 minutes" in output
 
 

@@ -305,7 +305,7 @@ def test_unreachable_or_rejecting_server_is_reported(tmp_path, monkeypatch):
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         nowhere = f"http://127.0.0.1:{free.getsockname()[1]}/v1"
-    with pytest.raises(EndpointError, match="start the teacher there, or change algorithm.teacher"):
+    with pytest.raises(EndpointError, match="start the teacher there .* change algorithm.teacher"):
         make_teacher(make_served_config(tmp_path, nowhere)).sample(PROMPTS, range(3))
     with serve_replies(reply_good) as (server, url):
         server.faults = [(404, {})] * 9

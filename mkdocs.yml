@@ -58,6 +58,7 @@ nav:
       - SDXL with your example images: example-images.md
       - SDXL with your votes: sdxl-votes.md
       - Remove a bias: bias.md
+      - Trade two goals: two-goals.md
       - Large models: large-models.md
       - GPU time, memory and cost: gpu.md
       - Troubleshooting: troubleshooting.md

@@ -1,4 +1,4 @@
-"""Serve the files of a run, and the votes of a project. A request names the run or the project, never a path."""
+"""Serve the files of a run, a mix of LoRAs, and the votes of a project. A request never names a path."""
 
 from __future__ import annotations
 
@@ -10,12 +10,15 @@ from starlette.responses import FileResponse, PlainTextResponse, Response
 
 from raftdiff.core.errors import ConfigError, RaftdiffError
 from raftdiff.pipelines.lora.files import find_lora_file
-from raftdiff.workflows.export import convert_for_comfyui
+from raftdiff.workflows.export import convert_for_comfyui, convert_mix_for_comfyui
 from raftdiff.workflows.saved_run import SavedRun
 
 from .messages import format_error
+from .origins import restore_record
+from .records import ImageRecord
 from .runs import RunFolder, RunIndex, find_sidecars, get_by_name
 from .voting import Voting
+from .workspace import Workspace
 
 
 class Downloads:
@@ -25,12 +28,18 @@ class Downloads:
         self.runs = runs
         self.folder = folder
 
-    def respond(self, run: str, round: int | None = None, report: bool = False, sidecar: str = "") -> Response:
-        """Return the report of a run, its sidecar with a suffix, or its LoRA: that of a round, or the exported one."""
+    def respond(
+        self, run: str, round: int | None = None, report: bool = False, sidecar: str = "", evaluation: str = ""
+    ) -> Response:
+        """Return the report of a run or an evaluation, a sidecar, or a LoRA: that of a round, or the exported one."""
         try:
             opened = self.runs.open(run)
             if report:
                 return _send_run_file(opened, opened.paths.report, f"{opened.path.name}-report.html")
+            if evaluation:
+                reports = {saved.folder.name: saved.report for saved in opened.evaluations}
+                name = f"{opened.path.name}-evaluation-{evaluation}.html"
+                return _send_run_file(opened, get_by_name("evaluation", evaluation, reports), name)
             if sidecar:
                 paths = find_sidecars(opened.path)
                 return _send_run_file(opened, get_by_name("sidecar", sidecar, paths), opened.path.name + sidecar)
@@ -49,6 +58,25 @@ class Downloads:
             file = find_lora_file(SavedRun(config=run.config, round=round).find_lora())
             return _send_run_file(run, file, f"{name}-diffusers.safetensors")
         return FileResponse(file, filename=f"{name}.safetensors", background=BackgroundTask(file.unlink))
+
+
+def send_mix(workspace: Workspace, folder: Path, query: str) -> Response:
+    """Return the mix of an image as one file for ComfyUI. `query` is that of the image's record."""
+    file = folder / f"{uuid4().hex}.safetensors"
+    try:
+        record = ImageRecord.from_query(query)
+        if record is None:
+            raise ConfigError("this link names no mix; generate one in Compare")
+        restored = restore_record(workspace, record)
+        if restored.problems:
+            raise ConfigError(" ".join(restored.problems))
+        models = workspace.load()
+        mix = restored.record.settings.mix
+        loras = [models.get_lora(name).path for name in mix]
+        name = convert_mix_for_comfyui(loras, list(mix.values()), models.model, file)
+    except RaftdiffError as error:
+        return PlainTextResponse(format_error(error), 404)
+    return FileResponse(file, filename=f"{name}.safetensors", background=BackgroundTask(file.unlink))
 
 
 def send_votes(voting: Voting, project: str) -> Response:

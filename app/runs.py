@@ -15,6 +15,7 @@ from raftdiff.core.errors import ConfigError, RaftdiffError
 from raftdiff.core.layout import RELATIVE_PATHS, RunPaths
 from raftdiff.core.suggestions import suggest_name
 from raftdiff.core.types import RoundReport
+from raftdiff.reporting.evidence import SavedEvaluation, list_saved_evaluations
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.sidecars import list_sidecars
 from raftdiff.storage.lock import is_locked
@@ -132,6 +133,11 @@ class RunFolder:
     def result(self) -> Result | None:
         """The verdict and the exported round, or None before a trained round is evaluated."""
         return Result.from_reports(self.config, self.reports) if len(self.evaluated) > 1 else None
+
+    @property
+    def evaluations(self) -> list[SavedEvaluation]:
+        """What `raftdiff evaluate` has saved in the run folder."""
+        return list_saved_evaluations(self.paths.saved_evaluations)
 
     def read_result_after(self, round: int) -> Result:
         """Return the result as it was when the run ended with an earlier round."""

@@ -1,13 +1,14 @@
 """How often is a run called improved? The verdict on simulated scores, at the evaluation settings of the presets.
 
 python -m benchmarks.error_rates
+python -m benchmarks.error_rates --repeat 8 14 28 56   # evaluate each run again with these seeds, until it is healthy
 """
 
 from __future__ import annotations
 
 import zlib
 from argparse import ArgumentParser
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 from itertools import product
@@ -24,6 +25,7 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Evaluation, FinalPart, PairedEvaluation, Prompt, RoundReport, Sample
 from raftdiff.functional.seeds import take_evenly
 from raftdiff.verdict.evaluation import summarize_evaluation
+from raftdiff.verdict.repetition import combine_evaluations, has_more_samples
 from raftdiff.verdict.sequential import (
     choose_next_look,
     list_full_size_looks,
@@ -157,8 +159,12 @@ def draw_scores(
     return [{name: score_MPK[model] for name, score_MPK in scores.items()} for model in range(len(mean_MP))]
 
 
-def simulate_run(case: Case, setup: Setup, rng: np.random.Generator) -> list[RoundReport]:
-    """Simulate the interim evaluations of a run that does not stop early, and every part of its final one."""
+def simulate_run(case: Case, setup: Setup, rng: np.random.Generator, repeat: Sequence[int] = ()) -> list[RoundReport]:
+    """Simulate the interim evaluations of a run that does not stop early, and every part of its final one.
+
+    While it is not `healthy`, it is evaluated again with each number of seeds in `repeat`. These include the earlier
+    seeds, and leave `rng` as it is, so that the same runs can be compared with and without them.
+    """
     config, num_prompts, num_other_prompts = setup
     settings = config.evaluation
     num_rounds = case.rounds or -(-config.rounds // settings.every)
@@ -177,15 +183,22 @@ def simulate_run(case: Case, setup: Setup, rng: np.random.Generator) -> list[Rou
     ]
     chosen = collect_evidence(config, reports)["held-out"]
     final: dict[FinalPart, PairedEvaluation] = {}
+    look_takers: dict[FinalPart, Callable[[int], PairedEvaluation]] = {}
 
     def take_looks(part: FinalPart, mean_MP: np.ndarray, looks: list[int], first: PairedEvaluation | None) -> None:
         base_scores, aligned_scores = draw_scores(config, case, mean_MP, max(looks, default=0), rng)
+        further = draw_scores(config, case, mean_MP, max(repeat, default=0), rng.spawn(1)[0])
+        base_scores, aligned_scores = (
+            {name: np.hstack([scores[name], more[name]]) for name in scores}
+            for scores, more in zip((base_scores, aligned_scores), further, strict=True)
+        )
 
         def take_look(num_seeds: int) -> PairedEvaluation:
             base = evaluate(config, base_scores, num_seeds)
             aligned = evaluate(config, aligned_scores, num_seeds, base)
             return PairedEvaluation(round=chosen.round, seeds_per_prompt=num_seeds, base=(base,), aligned=(aligned,))
 
+        look_takers[part] = take_look
         final[part] = first or take_look(looks[0])
         while num_seeds := choose_next_look(config, part, final[part], final["held-out"]):
             final[part] = take_look(num_seeds)
@@ -199,17 +212,25 @@ def simulate_run(case: Case, setup: Setup, rng: np.random.Generator) -> list[Rou
     if settings.full_size:
         shift = 0.0 if case.full_size_gain is None else case.full_size_gain - case.gain
         take_looks("full-size", chosen_MP + np.array([[0.0], [shift]]), list_full_size_looks(config, num_prompts), None)
-    return [*reports[:-1], replace(reports[-1], final=final)]
+    reports[-1] = replace(reports[-1], final=final)
+    for num_seeds in repeat:
+        if compute_run_verdict(config, reports).kind == "healthy":
+            break
+        repeated = {part: look_takers[part](num_seeds) for part in final if part != "other-prompts"}
+        if has_more_samples(repeated["held-out"], reports[-1].final["held-out"]):
+            combined = combine_evaluations(reports[-1].final, repeated, was_healthy=False)
+            reports[-1] = replace(reports[-1], final=combined)
+    return reports
 
 
-def measure_rates(case: Case, prompts: int | None, runs: int) -> Rates:
+def measure_rates(case: Case, prompts: int | None, runs: int, repeat: Sequence[int] = ()) -> Rates:
     """Simulate some runs, and judge them. `prompts` replaces the preset's number of held-out prompts."""
     setup = load_setup(case.preset)
     setup = setup._replace(num_prompts=prompts or setup.num_prompts)
     rng = np.random.default_rng(zlib.crc32(repr(case).encode()))  # so that the errors of the rows are independent
     rows = []
     for _ in range(runs):
-        reports = simulate_run(case, setup, rng)
+        reports = simulate_run(case, setup, rng, repeat)
         kind = compute_run_verdict(setup.config, reports).kind
         final = reports[-1].final
         rows.append(
@@ -230,11 +251,12 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=300, help="simulated runs in each row")
     parser.add_argument("--prompts", type=int, help="held-out prompts, instead of the preset's")
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES), metavar="TRUTH", help="the rows")
+    parser.add_argument("--repeat", type=int, nargs="+", default=[], metavar="SEEDS", help="of later evaluations")
     args = parser.parse_args()
     rows = []
     for truth in args.cases:
         case = CASES[truth]
-        rates = measure_rates(case, args.prompts, args.runs)
+        rates = measure_rates(case, args.prompts, args.runs, args.repeat)
         verdicts = [f"{rates.healthy:.1%}", f"{rates.inconclusive:.0%}", f"{rates.unimproved:.0%}"]
         seeds = [f"{rates.seeds_per_prompt:.1f}", f"{rates.full_size_seeds:.1f}" if rates.full_size_seeds else ""]
         rows.append([truth, f"`{case.preset}`", *verdicts, f"{rates.reported_gain:+.2f}", *seeds])

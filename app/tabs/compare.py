@@ -20,6 +20,7 @@ from raftdiff.app.models import BASE, GeneratedImage, ModelManager
 from raftdiff.app.origins import make_record, restore_record
 from raftdiff.app.records import ImageRecord
 from raftdiff.app.runs import RunFolder, get_by_name, get_mtime
+from raftdiff.app.security import MIX_DOWNLOAD_URL
 from raftdiff.app.settings import ComparisonSettings, escape_prompt, get_image_settings
 from raftdiff.app.state import build_image_reward
 from raftdiff.app.training.templates import ConfigTemplates
@@ -253,7 +254,10 @@ class CompareTab:
             for row in rows[len(stored) :]:
                 records = [record.for_image(row.prompt, image.sample.seed, name) for name, image in row.images.items()]
                 stored.append(self._store(models, records, list(row.images.values())))
-            yield {self.results: pages.render("board", rows=rows, stored=stored, best_of=settings.best_of)}
+            board = pages.render(
+                "board", rows=rows, stored=stored, best_of=settings.best_of, mix_download=MIX_DOWNLOAD_URL
+            )
+            yield {self.results: board}
         # Each session has one archive. The client chooses the session id, so it is hashed before use in a path.
         session_folder = hashlib.sha256(str(request.session_hash).encode()).hexdigest()[:16]
         download = self.folder / session_folder / "raftdiff-images.zip"

@@ -191,7 +191,8 @@ def _count_further_rounds(run: RunFolder) -> int:
 def _get_version(run: RunFolder) -> object:
     """Return a value that changes with the images and figures of a run."""
     paths = run.paths
-    return len(run.reports), len(run.evaluated), get_mtime(paths.lora), get_mtime(paths.blind_test)
+    files = (paths.lora, paths.blind_test, paths.report)  # an evaluation writes the report again
+    return len(run.reports), len(run.evaluated), *map(get_mtime, files)
 
 
 def _explain_chart(result: Result) -> str:

@@ -1,4 +1,4 @@
-"""Find LoRA files, read their headers, and cast the tensors to write to them."""
+"""Find LoRA files, and read and build their headers. This imports neither diffusers nor peft."""
 
 from __future__ import annotations
 
@@ -15,8 +15,6 @@ from raftdiff.core.commands import advise_download
 from raftdiff.core.errors import WeightsError, truncate
 from raftdiff.core.layout import RunPaths
 from raftdiff.storage.manifests import check_manifest_if_any
-
-from .names import ALPHA, DORA_SCALE, MAGNITUDE
 
 METADATA_PREFIX = "raftdiff."  # of our keys in the header of a safetensors file
 SHARED_PREFIXES = ("modelspec.", "ss_")  # of the keys that ComfyUI and other programs display
@@ -158,7 +156,10 @@ def read_header(file: Path) -> dict[str, str]:
         raise WeightsError(f"{file} cannot be read as safetensors ({error}); export or download it again") from error
 
 
-def cast_state(state: Mapping[str, torch.Tensor], dtype: torch.dtype) -> dict[str, torch.Tensor]:
-    """Cast all tensors except alphas and DoRA magnitudes, whose rounding would rescale the base weights too."""
-    exact_suffixes = (ALPHA, MAGNITUDE, DORA_SCALE)
-    return {name: tensor if name.endswith(exact_suffixes) else tensor.to(dtype) for name, tensor in state.items()}
+def build_header(metadata: Mapping[str, str]) -> dict[str, str]:
+    """Return the header entries that all formats have. Names that are not shared with other programs get a prefix."""
+    header = {"format": "pt"}
+    for key, value in metadata.items():
+        prefix = "" if key.startswith(SHARED_PREFIXES) else METADATA_PREFIX
+        header[prefix + key] = value
+    return header

@@ -22,8 +22,8 @@ from raftdiff.pipelines.pipeline_utils import get_denoiser
 from raftdiff.runtime.processes.sharding import is_sharded
 from raftdiff.storage.safetensors_files import write_safetensors
 
-from .files import METADATA_PREFIX, cast_state
-from .names import ALPHA, BIAS, DORA_SCALE, LORA_A, LORA_B, MAGNITUDE, add_clip_prefix, list_layer_names
+from .files import METADATA_PREFIX
+from .names import ALPHA, BIAS, DORA_SCALE, LORA_A, LORA_B, MAGNITUDE, add_clip_prefix, cast_state, list_layer_names
 from .original_names import UNET_OUTER_LAYERS, get_original_names
 
 UNET_PREFIXES = {

@@ -38,7 +38,7 @@ from raftdiff.storage.safetensors_files import write_safetensors
 
 from .adapter import Adapter
 from .companions import CHAT_TEMPLATE_FILE, read_chat_template
-from .files import METADATA_PREFIX, SHARED_PREFIXES, cast_state, find_lora_file, list_weight_files, read_header
+from .files import build_header, find_lora_file, list_weight_files, read_header
 from .gradients import check_lora_gradients
 from .hashing import hash_lora_weights
 from .kohya import save_kohya
@@ -50,6 +50,7 @@ from .names import (
     MAGNITUDE,
     PEFT_PREFIX,
     add_clip_prefix,
+    cast_state,
     get_layer_name,
     group_by_component,
 )
@@ -406,6 +407,9 @@ class Lora(Adapter):
             adapter_metadata: Kwargs = {}
             for component in group_by_component(state):
                 saved_config = _build_saved_config(self.configs[component]).to_dict()
+                if component != self.name:  # readers match these with or without the prefix of `add_clip_prefix`
+                    for key in ("rank_pattern", "alpha_pattern"):
+                        saved_config[key] = {name.removeprefix("^"): rank for name, rank in saved_config[key].items()}
                 adapter_metadata |= {f"{component}.{key}": value for key, value in saved_config.items()}
             self.pipeline.write_lora_layers(  # Anima has no `save_lora_weights`
                 cast_state(state, dtype),
@@ -687,15 +691,6 @@ def _round_like_reloaded(layer: LoraLayer, saved_dtype: torch.dtype) -> list[tup
             value = value.to(saved_dtype)
         rounded.append((parameter, value.to(reloaded.dtype)))
     return rounded
-
-
-def build_header(metadata: Mapping[str, str]) -> dict[str, str]:
-    """Return the header entries that all formats have. Names that are not shared with other programs get a prefix."""
-    header = {"format": "pt"}
-    for key, value in metadata.items():
-        prefix = "" if key.startswith(SHARED_PREFIXES) else METADATA_PREFIX
-        header[prefix + key] = value
-    return header
 
 
 def _build_saved_config(config: LoraConfig) -> LoraConfig:

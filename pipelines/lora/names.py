@@ -83,6 +83,12 @@ def add_clip_prefix(name: str) -> str:
     return re.sub(r"^(text_encoder(?:_2)?)\.(?=encoder\.layers\.)", r"\1.text_model.", name)
 
 
+def cast_state(state: Mapping[str, torch.Tensor], dtype: torch.dtype) -> dict[str, torch.Tensor]:
+    """Cast all tensors except alphas and DoRA magnitudes, whose rounding would rescale the base weights too."""
+    exact_suffixes = (ALPHA, MAGNITUDE, DORA_SCALE)
+    return {name: tensor if name.endswith(exact_suffixes) else tensor.to(dtype) for name, tensor in state.items()}
+
+
 def group_by_component(weights: Mapping[str, torch.Tensor]) -> dict[str, dict[str, torch.Tensor]]:
     """Group tensors named `<component>.<name>` into `{component: {name: tensor}}`."""
     groups: dict[str, dict[str, torch.Tensor]] = {}

@@ -13,8 +13,8 @@ from raftdiff.reporting.display import TerminalDisplay
 from raftdiff.reporting.shares import list_share_lines
 from raftdiff.runtime.processes.terminal import Console, Table
 from raftdiff.verdict.share_wording import describe_biases
-from raftdiff.workflows.evaluate import REPORTS_FOLDER
 from raftdiff.workflows.evaluate_base import evaluate_base_model
+from raftdiff.workflows.evidence import REPORTS_FOLDER
 
 
 def evaluate_base(args: Namespace, console: Console) -> None:
@@ -36,7 +36,7 @@ def evaluate_base(args: Namespace, console: Console) -> None:
 def _read_config(args: Namespace) -> RunConfig:
     if not (args.model and args.reward and args.prompts):
         raise ConfigError("name a run or a LoRA, or evaluate a model without one: give --model, --reward and --prompts")
-    if args.round is not None or args.strength != [1] or args.no_trigger:
+    if args.round is not None or args.strength not in (None, [[1]]) or args.no_trigger:
         raise ConfigError("--round, --strength and --no-trigger need a LoRA: name one, or remove them")
     settings = {
         "model": {"path": args.model, "modality": args.modality or "image"},

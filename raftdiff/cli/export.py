@@ -8,6 +8,7 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.runtime.processes.programs import configure_log_messages
 from raftdiff.runtime.processes.terminal import Console
 from raftdiff.workflows.export import export_lora, export_merged, is_scaled_copy, push_to_hub
+from raftdiff.workflows.lora_source import describe_strengths, find_source
 
 from .libraries import prepare_model_libraries
 
@@ -17,21 +18,26 @@ def run(args: Namespace, console: Console) -> None:
     configure_log_messages()
     if args.merged and args.format == "kohya":
         raise ConfigError("--merged writes a folder with the whole model, and kohya is a file with a LoRA; remove one")
-    options = {name: getattr(args, name) for name in ("dtype", "round", "strength", "model")}
-    if args.merged or args.push_to_hub or not is_scaled_copy(args.folder, format=args.format, **options):
+    is_mix = len(args.folder) > 1
+    if not is_mix and len(args.strength) > 1:
+        raise ConfigError("--strength takes one value for each LoRA: to compare several, use `raftdiff evaluate`")
+    source = args.folder if is_mix else args.folder[0]
+    weights = {"round": args.round, "strength": args.strength if is_mix else args.strength[0], "model": args.model}
+    needs_model = is_mix or args.merged or args.push_to_hub
+    if needs_model or not is_scaled_copy(source, format=args.format, dtype=args.dtype, **weights):
         prepare_model_libraries()
-    options["output"] = args.output
     if args.merged:
-        path = export_merged(args.folder, **options)
+        path = export_merged(source, dtype=args.dtype, output=args.output, **weights)
         console.print(f"model   {path}", soft_wrap=True)
     else:
-        path = export_lora(args.folder, format=args.format, **options)
+        path = export_lora(source, format=args.format, dtype=args.dtype, output=args.output, **weights)
         console.print(f"LoRA    {path}", soft_wrap=True)
+    if args.strength != [1] or args.round is not None:
+        console.print(describe_strengths([find_source(each, args.round) for each in args.folder]), soft_wrap=True)
     if not args.push_to_hub:
         return
     if args.format == "kohya":  # a single file has no model card, so it is uploaded with the run's LoRA folder
-        folder = export_lora(args.folder, round=args.round, strength=args.strength, model=args.model)
-        url = push_to_hub(folder, args.push_to_hub, private=not args.public, files=[path])
+        url = push_to_hub(export_lora(source, **weights), args.push_to_hub, private=not args.public, files=[path])
     else:
         url = push_to_hub(path, args.push_to_hub, private=not args.public)
     console.print(f"pushed  {url}", soft_wrap=True)

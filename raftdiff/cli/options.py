@@ -188,28 +188,32 @@ def add_evaluate_options(parser: ArgumentParser) -> None:
     """Add the options of `raftdiff evaluate`."""
     parser.add_argument(
         "lora",
-        nargs="?",
+        nargs="*",
         type=local_path,
-        help="a run folder, or the file or folder of any LoRA with --model, --reward, --prompts; without it, the model "
-        "itself is evaluated",
+        help="a run folder, or the file or folder of any LoRA with --model, --reward, --prompts; several are mixed; "
+        "without any, the model itself is evaluated",
     )
     parser.add_argument("--model", help="a model folder, a Hub id or a single file (default: the run's)")
     add_rewards(parser)
     parser.add_argument("--prompts", help="a prompt file or source (default: the run's held-out prompts)")
     add_round(parser)
     parser.add_argument(
-        "--strength", type=finite_float, nargs="+", default=[1.0], help="scale of the LoRA, or several to compare"
+        "--strength",
+        type=finite_float,
+        nargs="+",
+        action="append",
+        help="scale of the LoRA, or several to compare; for a mix, one for each LoRA, and repeat it to compare mixes",
     )
     parser.add_argument("--seeds", type=int, help="samples per prompt (default: more while the result is not clear)")
     parser.add_argument("--guidance", type=float, nargs="+", help="guidance scales (default: as in the run)")
     add_size_and_steps(parser)
     parser.add_argument("--max-new-tokens", type=positive_int, help="texts: maximum length in tokens")
     add_allow_code(parser)
-    group = parser.add_argument_group("with --reward, which replaces the rewards of a run")
+    group = parser.add_argument_group("with --reward, which replaces the rewards of a run, and adds to those of a mix")
     group.add_argument("--modality", choices=["image", "text"], help="what the model generates (default: image)")
     group.add_argument("--quantization", choices=["nf4", "int8", "fp8"], help="quantize the model's weights")
     group.add_argument("--no-trigger", action="store_true", help="do not add the LoRA's trigger to the prompts")
-    parser.add_argument("--output", type=local_path, help="with --reward or several strengths: folder of the report")
+    parser.add_argument("--output", type=local_path, help="folder of the report (default: a new one)")
 
 
 def add_report_options(parser: ArgumentParser) -> None:
@@ -238,8 +242,13 @@ def add_compare_options(parser: ArgumentParser) -> None:
 
 def add_export_options(parser: ArgumentParser) -> None:
     """Add the options of `raftdiff export`."""
-    parser.add_argument("folder", type=local_path, help="the run folder, or the folder of a round in it")
-    add_round_and_strength(parser)
+    parser.add_argument(
+        "folder", nargs="+", type=local_path, help="a run folder or the folder of a round, or several LoRAs to mix"
+    )
+    add_round(parser)
+    parser.add_argument(
+        "--strength", type=finite_float, nargs="+", default=[1.0], help="scale of the LoRA, or of each in a mix"
+    )
     parser.add_argument("--model", help="the checkpoint to convert for, or to merge into (default: the run's)")
     parser.add_argument(
         "--format",

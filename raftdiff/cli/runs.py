@@ -25,10 +25,11 @@ from raftdiff.loop.resume import check_unused
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.planning.build import build
 from raftdiff.reporting.display import TerminalDisplay
+from raftdiff.reporting.mixes import MixComparison, build_mix_table
 from raftdiff.reporting.model_card import MODEL_CARD_FILE
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.shares import list_share_lines
-from raftdiff.reporting.strengths import StrengthComparison, build_strength_table
+from raftdiff.reporting.strengths import build_strength_table
 from raftdiff.reporting.tables import build_results_table
 from raftdiff.runtime.processes.distributed import check_shared_folder, detect_lost_peers
 from raftdiff.runtime.processes.programs import get_rank
@@ -36,7 +37,7 @@ from raftdiff.runtime.processes.terminal import Console
 from raftdiff.storage.object_store import download_path
 from raftdiff.storage.remote_copy import fetch_run
 from raftdiff.workflows.compare import compare_methods
-from raftdiff.workflows.evaluate import evaluate_lora
+from raftdiff.workflows.evaluate import LoraEvaluation, evaluate_lora
 from raftdiff.workflows.photo_demo import load_photo_demo
 from raftdiff.workflows.runs import resolve_run_folder
 
@@ -159,14 +160,19 @@ def download_run(uri: str, output: Path) -> Path:
 
 def evaluate(args: Namespace, console: Console) -> None:
     """Evaluate a LoRA, and print its gains over the base model and the verdict."""
-    if args.lora is None:
+    if not args.lora:
         evaluate_base(args, console)
         return
+    lora, strength = args.lora, args.strength
+    if len(lora) == 1:
+        [lora] = lora
+        strengths = [value for values in args.strength or [[1.0]] for value in values]
+        strength = strengths if len(strengths) > 1 else strengths[0]
     result = evaluate_lora(
-        args.lora,
+        lora,
         reward=read_rewards(args) or None,
         round=args.round,
-        strength=args.strength if len(args.strength) > 1 else args.strength[0],
+        strength=strength,
         model=args.model,
         prompts=args.prompts,
         seeds_per_prompt=args.seeds,
@@ -182,14 +188,14 @@ def evaluate(args: Namespace, console: Console) -> None:
         allow_code=args.allow_code,
         make_display=partial(TerminalDisplay, console),
     )
-    if isinstance(result, StrengthComparison):
-        console.print(build_strength_table(result))
+    if not isinstance(result, LoraEvaluation):
+        console.print(build_mix_table(result) if isinstance(result, MixComparison) else build_strength_table(result))
         for line in result.list_closing_lines():
             console.print(line, soft_wrap=True)
         return
     config = result.config
-    name = args.lora if result.round is None else f"round {result.round}"
-    console.print(f"{name} at strength {args.strength[0]:g} on {config.model.path}", soft_wrap=True)
+    name = lora if result.round is None else f"round {result.round}"
+    console.print(f"{name} at strength {strength:g} on {config.model.path}", soft_wrap=True)
     console.print(format_generation_settings(config), soft_wrap=True)
     console.print(build_results_table(result.base, result.aligned, config.trained_rewards, config.penalties))
     for line in (*list_share_lines(result.base, result.aligned), *result.list_closing_lines()):

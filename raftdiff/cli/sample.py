@@ -47,7 +47,7 @@ from raftdiff.storage.file_errors import wrap_os_errors
 from raftdiff.storage.files import write_file
 from raftdiff.verdict.validity import NON_FINITE_REASONS, check_finite
 from raftdiff.workflows.runs import find_enclosing_run
-from raftdiff.workflows.saved_run import SavedRun, open_run
+from raftdiff.workflows.saved_run import SavedRun, describe_base_strength, open_run
 
 from .best_of_n import build_results_table, format_summary
 
@@ -91,6 +91,9 @@ def run(args: Namespace, console: Console) -> None:
     sampler.check_prompts(prompts)
     model_name = f"{config.model.path} with {lora}" if lora else config.model.path
     console.print(f"{model_name}: {format_generation_settings(config)}", soft_wrap=True)
+
+    if saved and not saved.is_other_file and (args.strength != 1 or args.round is not None):
+        console.print(describe_base_strength(saved.find_lora()), soft_wrap=True)
 
     if rewards:
         groups = best_of_n.generate_candidates(

@@ -168,6 +168,11 @@ class RunPaths:
         return self.folder / "final"
 
     @property
+    def saved_evaluations(self) -> Path:
+        """A numbered subfolder for each `raftdiff evaluate`, with its report and its results."""
+        return self.folder / "evaluations"
+
+    @property
     def nearest_examples(self) -> Path:
         """The nearest example image of each evaluation sample."""
         return self.folder / "nearest_examples"

@@ -1,10 +1,10 @@
-"""Line charts as SVG."""
+"""Line charts and scatter plots as SVG."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from raftdiff.core.types import Interval, RoundReport
 
@@ -102,6 +102,61 @@ def draw_chart(
     y_ticks = [(y_axis.scale(y), format_number(y, y_decimals)) for y in y_values]
     drawings = [_scale_curve(curve, x_axis, y_axis) for curve in curves]
     return Chart(title=title, role=role, key=key, drawings=drawings, x_ticks=x_ticks, y_ticks=y_ticks)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Point:
+    """A point of a scatter plot, with an interval in each direction."""
+
+    x: Interval
+    y: Interval
+    label: str
+    style: str
+    """Its CSS class."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Scatter:
+    """A scatter plot in a box of `WIDTH` x `HEIGHT`, with its points in these coordinates."""
+
+    x_title: str
+    y_title: str
+    points: list[Point]
+    x_ticks: list[tuple[float, str]]
+    y_ticks: list[tuple[float, str]]
+
+    WIDTH = 440
+    HEIGHT = 340
+    # The edges of the plot area.
+    LEFT = 50
+    RIGHT = 415
+    TOP = 30
+    BOTTOM = 300
+
+
+def draw_scatter(x_title: str, y_title: str, points: Sequence[Point]) -> Scatter:
+    """Scale points to the coordinates of one plot. Those without a finite mean are skipped."""
+    points = [point for point in points if math.isfinite(point.x.mean) and math.isfinite(point.y.mean)]
+    xs, x_ticks = _scale_intervals([point.x for point in points], Scatter.LEFT, Scatter.RIGHT)
+    ys, y_ticks = _scale_intervals([point.y for point in points], Scatter.BOTTOM, Scatter.TOP)
+    scaled = [replace(point, x=x, y=y) for point, x, y in zip(points, xs, ys, strict=True)]
+    return Scatter(x_title=x_title, y_title=y_title, points=scaled, x_ticks=x_ticks, y_ticks=y_ticks)
+
+
+def _scale_intervals(
+    intervals: Sequence[Interval], start: float, end: float
+) -> tuple[list[Interval], list[tuple[float, str]]]:
+    """Return intervals in the coordinates of an axis, and its ticks. One without bounds shrinks to its mean."""
+    intervals = [
+        each if math.isfinite(each.low) else replace(each, low=each.mean, high=each.mean) for each in intervals
+    ]
+    ticks, decimals = _choose_ticks(min(each.low for each in intervals), max(each.high for each in intervals))
+    axis = _Axis(low=ticks[0], high=ticks[-1], start=start, end=end)
+    scaled = [
+        replace(each, mean=axis.scale(each.mean), low=axis.scale(each.low), high=axis.scale(each.high))
+        for each in intervals
+    ]
+    return scaled, [(axis.scale(tick), format_number(tick, decimals)) for tick in ticks]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -14,6 +14,7 @@ import re
 from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
+from typing import NamedTuple
 
 import huggingface_hub
 import jinja2
@@ -25,17 +26,18 @@ from raftdiff.core.types import JsonObject, Sample
 from raftdiff.data.lora_headers import TAG_FREQUENCY
 from raftdiff.data.triggers import split_tags
 
-from .images import find_preview_sample, make_pair_grid, make_thumbnail, pair_samples
+from .evidence import Evidence, Pictures, make_pictures
+from .images import find_preview_sample, make_thumbnail
 from .pages import TEMPLATES, create_environment
 from .public_names import hide_local_paths, name_algorithm
+from .purpose import describe_purpose
 from .result import Result
 from .shares import build_share_charts
-from .tables import group_by_guidance
+from .tables import format_guidance, group_by_guidance
 from .usage import PATH_PLACEHOLDER, get_public_name, is_hub_id
 
 MODEL_CARD_FILE = "README.md"
 PREVIEW_FILE = "before-after.webp"
-MAX_PAIRS = 8  # prompts in the image
 THUMBNAIL_SIZE = (256, 256)  # as ModelSpec recommends
 BASE_LORA_CALL = re.compile(r"""(load_lora\(pipe, )('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")""")
 TASKS = {"image": ("diffusers", "text-to-image"), "text": ("peft", "text-generation")}
@@ -115,6 +117,19 @@ def format_skipped_layers(path: Path, layers: Sequence[str]) -> str:
     )
 
 
+class OtherWeights(NamedTuple):
+    """The weights of an export, which may be other ones than those that its run has chosen."""
+
+    round: int
+    strength: float
+    """The factor on the LoRA that the run has for this round."""
+    scale: float
+    """The factor on the weights that it has trained."""
+    evidence: Evidence | None
+    command: str
+    """The command that evaluates them, without local paths."""
+
+
 def write_model_card(
     folder: Path, result: Result, before: Sequence[Sample], after: Sequence[Sample], *, meta: JsonObject | None = None
 ) -> None:
@@ -125,35 +140,39 @@ def write_model_card(
         result: the result of the run.
         before: the evaluation samples of the base model.
         after: those of the aligned model.
-        meta: that of the folder's manifest, which says if verification failed (`check`) or was `unverified`.
+        meta: that of the folder's manifest, which says if verification found a `mismatch` or was `unverified`.
     """
-    pairs = pair_samples(before, after, MAX_PAIRS)
-    image_pairs = [(base, aligned) for base, aligned in pairs if base.image is not None and not _has_input_images(base)]
-    if image_pairs:
-        make_pair_grid(image_pairs).save(folder / PREVIEW_FILE, "webp", quality=90)
-    text = format_model_card(result, has_preview=bool(image_pairs), meta=meta or {})
+    pictures = make_pictures(before, after)
+    save_card(folder, format_model_card(result, has_preview=pictures.grid is not None, meta=meta or {}), pictures)
+
+
+def save_card(folder: Path, text: str, pictures: Pictures) -> None:
+    """Write a model card, and its picture if there is one."""
+    if pictures.grid:
+        pictures.grid.save(folder / PREVIEW_FILE, "webp", quality=90)
     (folder / MODEL_CARD_FILE).write_text(text, encoding="utf-8")
 
 
 def format_model_card(
-    result: Result, *, has_preview: bool, meta: JsonObject, strength: float = 1.0, round: int | None = None
+    result: Result, *, has_preview: bool, meta: JsonObject, weights: OtherWeights | None = None
 ) -> str:
     """Return the text of README.md. It leaves out the verdict's advice, whose commands have local paths.
 
     Args:
         result: the result of the run.
         has_preview: whether `PREVIEW_FILE` is beside the model card.
-        meta: that of the folder's manifest, which says if verification failed (`check`) or was `unverified`.
-        strength: the factor by which an export has scaled the run's LoRA.
-        round: the round of an export, if it is not of the LoRA that the result describes.
+        meta: as for `write_model_card`.
+        weights: those beside the card, if they are not in the run's folder `lora`.
     """
     config = result.config
     reward_names = [reward.reported_name for reward in (*config.rewards, *config.evaluation.held_out_rewards)]
-    return _load_template().render(
-        front_matter=_build_front_matter(config),
-        config=config,
+    weights = weights or OtherWeights(result.verdict.round, 1.0, result.strength, result.evidence, "")
+    return _render_card(
+        "card.md.jinja",
+        config,
+        has_preview=has_preview,
         algorithm=name_algorithm(config),
-        on_hub=is_hub_id(config.model.path),
+        purpose=describe_purpose(config, result.base[0].meanings),
         result=result,
         is_offline=result.is_offline,
         trained=[(reward.reported_name, reward.weight) for reward in config.rewards if reward.weight],
@@ -162,14 +181,59 @@ def format_model_card(
             for name in dict.fromkeys([*reward_names, *result.base[0].judges])
             if name not in config.trained_rewards
         ],
-        tables=[] if round else group_by_guidance(result.rows),
-        share_charts=build_share_charts(result.base, result.aligned),
-        preview_file=PREVIEW_FILE if has_preview else None,
-        load_snippet=_format_load_snippet(result),
-        difference=meta.get("check"),
-        unverified=meta.get("unverified"),
-        strength=strength,
-        round=round,
+        load_snippet=_hide_snippet_paths(
+            result.load_snippet.replace(repr(str(result.lora_path)), repr(PATH_PLACEHOLDER))
+        ),
+        meta=meta,
+        weights=weights,
+        is_own=(weights.round, weights.scale) == (result.verdict.round, result.strength),
+    )
+
+
+class MixedPart(NamedTuple):
+    """A LoRA in a mix."""
+
+    name: str
+    strength: float
+    description: str
+
+
+def format_mix_card(
+    config: RunConfig,
+    parts: Sequence[MixedPart],
+    *,
+    title: str,
+    evidence: Evidence | None,
+    command: str,
+    has_preview: bool,
+    meta: JsonObject,
+    load_snippet: str,
+) -> str:
+    """Return the text of README.md for a mix. See `format_model_card` and `OtherWeights` for the arguments."""
+    return _render_card(
+        "mix_card.md.jinja",
+        config,
+        has_preview=has_preview,
+        title=title,
+        parts=parts,
+        evidence=evidence,
+        command=command,
+        meta=meta,
+        load_snippet=load_snippet,
+    )
+
+
+def _render_card(template: str, config: RunConfig, *, has_preview: bool, **values: object) -> str:
+    return (
+        _create_environment()
+        .get_template(template)
+        .render(
+            front_matter=_build_front_matter(config),
+            config=config,
+            on_hub=is_hub_id(config.model.path),
+            preview_file=PREVIEW_FILE if has_preview else None,
+            **values,
+        )
     )
 
 
@@ -178,9 +242,8 @@ def _has_input_images(sample: Sample) -> bool:
     return bool(sample.prompt.input_images)
 
 
-def _format_load_snippet(result: Result) -> str:
-    """Return the code that loads the LoRA, without the paths of this machine."""
-    snippet = result.load_snippet.replace(repr(str(result.lora_path)), repr(PATH_PLACEHOLDER))
+def _hide_snippet_paths(snippet: str) -> str:
+    """Remove the folders of `model.loras` from the code that loads a LoRA."""
     # The snippet is from when the run last trained, so the settings may have other paths by now.
     return BASE_LORA_CALL.sub(lambda call: f"{call[1]}{get_public_name(ast.literal_eval(call[2]))!r}", snippet)
 
@@ -204,9 +267,12 @@ def escape_markdown(text: str) -> str:
 
 
 @cache
-def _load_template() -> jinja2.Template:
+def _create_environment() -> jinja2.Environment:
     markdown = create_environment(TEMPLATES).overlay(autoescape=False, keep_trailing_newline=True)
+    markdown.globals = {**markdown.globals, "build_share_charts": build_share_charts}
+    markdown.filters["by_guidance"] = group_by_guidance
+    markdown.filters["guidance"] = format_guidance
     markdown.filters["plain"] = escape_markdown
     markdown.filters["public_name"] = get_public_name
     markdown.filters["without_paths"] = hide_local_paths
-    return markdown.get_template("card.md.jinja")
+    return markdown

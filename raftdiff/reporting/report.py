@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +11,6 @@ from raftdiff.config.overrides import GENERATION_SETTINGS
 from raftdiff.config.schema import BaseConfig, RunConfig
 from raftdiff.config.yaml_io import dump_yaml
 from raftdiff.core.errors import DataError, mask_passwords
-from raftdiff.core.layout import RunPaths
 from raftdiff.core.references import ReferenceMatch
 from raftdiff.core.types import FinalPart, Group, Json, PairedEvaluation, RoundReport, Sample, ScoredSample, StageCost
 from raftdiff.data.images import decode_image
@@ -24,6 +23,7 @@ from raftdiff.verdict.history import History, Trend
 from raftdiff.verdict.verdict import Verdict
 
 from .charts import draw_charts
+from .evidence import list_saved_evaluations
 from .images import SampleView, embed_image, make_thumbnail, pair_samples, view_pair, view_sample
 from .pages import render_page
 from .previews import write_preview_image
@@ -76,6 +76,7 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
             pair, _list_many_seeds(pair, result.folder), result.list_final_samples("held-out"), (before, after)
         ),
         previews=previews,
+        evaluations=list_saved_evaluations(config.paths.saved_evaluations),
         full_size_pairs=_view_pairs(result.list_final_pairs("full-size")),
         other_pairs=_view_pairs(result.list_final_pairs("other-prompts", MAX_PAIRS)),
         nearest=_view_nearest_examples(interim_store.list_samples(pair.round), matches, match_store),
@@ -107,9 +108,11 @@ def write_evaluation_report(
     *,
     title: str,
     lora: str,
+    strength_note: str,
     folder: Path,
+    list_samples: Callable[[FinalPart], tuple[list[Sample], list[Sample]]],
 ) -> None:
-    """Write the report of a LoRA that is evaluated without a run.
+    """Write the report of `raftdiff evaluate` at one strength.
 
     Args:
         path: the HTML file, which is written atomically.
@@ -118,16 +121,13 @@ def write_evaluation_report(
         verdict: the verdict on the LoRA.
         title: the name of the LoRA.
         lora: its path and strength.
+        strength_note: says what strength 1 is.
         folder: the folder in which the final evaluation has stored its samples.
+        list_samples: returns the samples of both models in a part of it.
 
     Raises:
         StorageError: the file cannot be written.
     """
-
-    def list_samples(part: FinalPart) -> tuple[list[Sample], list[Sample]]:
-        store = open_evaluation_store(RunPaths(folder).final_part(part), pair.base[0].guidance_scale)
-        return store.list_samples(0), store.list_samples(pair.round)
-
     pair_views = _view_pairs(pair_samples(*list_samples("held-out"), MAX_PAIRS))
     used_settings: dict[str, Any] = {
         "model": {"path", "dtype", "quantization", *GENERATION_SETTINGS["model"]},
@@ -141,6 +141,7 @@ def write_evaluation_report(
         "evaluation.html.jinja",
         title=title,
         lora=lora,
+        strength_note=strength_note,
         model=mask_passwords(config.model.path),
         verdict=verdict,
         seeds_per_prompt=pair.seeds_per_prompt,

@@ -28,6 +28,7 @@ from raftdiff.verdict.wording import describe_other_prompts
 
 from .cautions import add_cautions
 from .charts import build_held_out_curves, draw_chart
+from .evidence import Evidence
 from .formatting import format_interval
 from .images import make_pair_grid, pair_samples, view_pair
 from .pages import render_page
@@ -155,6 +156,13 @@ class Result:
     def strength(self) -> float:
         """The factor by which the exported files are scaled. It is below 1 if the full strength did harm."""
         return self.final["held-out"].strength
+
+    @property
+    def evidence(self) -> Evidence:
+        """The final evaluation, as a model card shows it."""
+        return Evidence.from_config(
+            self.config, self.final["held-out"], self.verdict, is_held_out=not self.overlap_warning
+        )
 
     @property
     def is_offline(self) -> bool:

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from raftdiff.config.schema import RunConfig
-from raftdiff.core.layout import RunPaths
-from raftdiff.core.types import FinalPart, PairedEvaluation
+from raftdiff.core.types import FinalPart, PairedEvaluation, Sample
 from raftdiff.runtime.processes.terminal import Table, to_literal_text
 from raftdiff.storage.files import write_file
-from raftdiff.storage.samples import open_evaluation_store
 from raftdiff.verdict.history import History
 from raftdiff.verdict.strength import describe_harm
 from raftdiff.verdict.verdict import Verdict
@@ -53,6 +51,8 @@ class StrengthComparison:
     """By strength, in rising order."""
     report_path: Path
     """The report, with the table, a plot, and the same seeds at each strength."""
+    strength_note: str = ""
+    """A sentence that says what strength 1 is."""
 
     @property
     def recommended(self) -> float | None:
@@ -81,26 +81,23 @@ class StrengthComparison:
     @property
     def rows(self) -> dict[float, list[MetricRow]]:
         """The rewards and the diversity at each strength, at the first guidance scale."""
-        config = self.config
-        rows = {}
-        for strength, result in self.results.items():
-            all_rows = build_metric_rows(
-                result.pair.base, result.pair.aligned, config.trained_rewards, config.penalties
-            )
-            rows[strength] = split_tables(all_rows).main
-        return rows
+        return {strength: _list_rows(self.config, result) for strength, result in self.results.items()}
 
     @property
     def table(self) -> dict[str, list[MetricRow | None]]:
         """For each metric, its row at each strength. None if no sample has it there."""
-        by_strength = [{row.metric: row for row in rows} for rows in self.rows.values()]
-        names = dict.fromkeys(name for rows in by_strength for name in rows)
-        return {name: [rows.get(name) for rows in by_strength] for name in names}
+        return tabulate_results(self.config, self.results.values())
 
     def list_closing_lines(self) -> list[str]:
         """Return the lines below the table: the verdict at each strength, the recommendation and the report."""
         lines = [f"At {strength:g}: {result.verdict.summary}" for strength, result in self.results.items()]
-        return [*lines, self.summary, *self.cautions, f"report  {self.report_path}"]
+        return [
+            *filter(None, [self.strength_note]),
+            *lines,
+            self.summary,
+            *self.cautions,
+            f"report  {self.report_path}",
+        ]
 
     @property
     def cautions(self) -> list[str]:
@@ -113,6 +110,18 @@ class StrengthComparison:
         width = max(len(name) for name, *_ in cells)
         lines = [name.ljust(width) + "".join(value.rjust(10) for value in values) for name, *values in cells]
         return "\n".join([*lines, *self.list_closing_lines()]).replace("\N{MINUS SIGN}", "-")
+
+
+def _list_rows(config: RunConfig, result: StrengthResult) -> list[MetricRow]:
+    rows = build_metric_rows(result.pair.base, result.pair.aligned, config.trained_rewards, config.penalties)
+    return split_tables(rows).main
+
+
+def tabulate_results(config: RunConfig, results: Iterable[StrengthResult]) -> dict[str, list[MetricRow | None]]:
+    """Return the row of each reward and of the diversity in each result. None if no sample has it there."""
+    by_result = [{row.metric: row for row in _list_rows(config, result)} for result in results]
+    names = dict.fromkeys(name for rows in by_result for name in rows)
+    return {name: [rows.get(name) for rows in by_result] for name in names}
 
 
 def build_strength_table(comparison: StrengthComparison) -> Table:
@@ -128,9 +137,12 @@ def build_strength_table(comparison: StrengthComparison) -> Table:
     return table
 
 
-def write_strength_report(comparison: StrengthComparison, *, title: str, folder: Path) -> None:
-    """Write the report atomically, with the samples that the evaluations have stored in `folder`."""
-    captions, grid = _view_grid(comparison, RunPaths(folder))
+def write_strength_report(
+    comparison: StrengthComparison, samples: Sequence[tuple[Sequence[Sample], Sequence[Sample]]], *, title: str
+) -> None:
+    """Write the report atomically. `samples` are those of the base model and of each strength."""
+    labels = [f"Strength {strength:g}" for strength in comparison.results]
+    captions, grid = view_grid(dict(zip(labels, samples, strict=True)))
     html = render_page(
         "strengths.html.jinja",
         title=title,
@@ -165,17 +177,16 @@ def _draw_trade_offs(comparison: StrengthComparison) -> list[Chart]:
     return charts
 
 
-def _view_grid(comparison: StrengthComparison, paths: RunPaths) -> tuple[list[str], dict[str, Sequence[SampleView]]]:
-    """Return the prompt of each column, and the samples of the base model and of each strength by their label."""
+def view_grid(
+    samples: Mapping[str, tuple[Sequence[Sample], Sequence[Sample]]],
+) -> tuple[list[str], dict[str, Sequence[SampleView]]]:
+    """Return the prompt of each column, and the rows by label. `samples` has those of the base model and of a row."""
     captions: list[str] = []
     grid: dict[str, Sequence[SampleView]] = {}
-    for strength, result in comparison.results.items():
-        scale = result.pair.base[0].guidance_scale
-        before = open_evaluation_store(paths.final_part("held-out"), scale).list_samples(0)
-        after = open_evaluation_store(paths.final_part("held-out", strength), scale).list_samples(result.pair.round)
+    for label, (before, after) in samples.items():
         pairs = pair_samples(before, after, NUM_GRID_COLUMNS)
         if not grid:
             captions = [sample.prompt.text for sample, _ in pairs]
             grid["Base model"] = [view_sample(sample) for sample, _ in pairs]
-        grid[f"Strength {strength:g}"] = [view_sample(sample) for _, sample in pairs[: len(captions)]]
+        grid[label] = [view_sample(sample) for _, sample in pairs[: len(captions)]]
     return captions, grid

@@ -21,7 +21,7 @@ def read_blind_test(paths: RunPaths) -> BlindTest | None:
     """Return the recorded result, or None if it is missing, corrupt, or of weights that have been replaced."""
     try:
         record = _Record.model_validate_json(read_file(paths.blind_test))
-        return record.test if record.checksum == _hash_round(paths, record.test.round) else None
+        return record.test if record.checksum == hash_round(paths, record.test.round) else None
     except (OSError, ValueError):
         return None
 
@@ -31,10 +31,11 @@ def write_blind_test(paths: RunPaths, test: BlindTest | None) -> None:
     if test is None:
         remove(paths.blind_test)
         return
-    record = _Record(test=test, checksum=_hash_round(paths, test.round))
+    record = _Record(test=test, checksum=hash_round(paths, test.round))
     write_file(paths.blind_test, record.model_dump_json().encode())
 
 
-def _hash_round(paths: RunPaths, round: int) -> str:
+def hash_round(paths: RunPaths, round: int) -> str:
+    """Return a checksum of the LoRA of a round, or an empty string if it was not saved."""
     manifest = paths.round_lora(round) / MANIFEST
     return sha256(manifest) if manifest.is_file() else ""

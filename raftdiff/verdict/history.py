@@ -66,6 +66,10 @@ class History:
     """The number of rounds that were evaluated on these samples, if `evaluations` has only the best of them."""
     choice_bias: Mapping[str, float] = field(default_factory=dict)
     """See `PairedEvaluation.choice_bias`."""
+    num_tests: int = 1
+    """See `PairedEvaluation.num_tests`."""
+    num_repetitions: int = 0
+    """The number of final evaluations that these have replaced."""
     reports: Sequence[RoundReport] = ()
     """The reports that they come from, which also say how the rounds were trained."""
     _gains: dict[tuple[str, int, int, float], Interval] = field(default_factory=dict, init=False, compare=False)
@@ -87,6 +91,8 @@ class History:
             seeds_per_prompt=pair.seeds_per_prompt,
             num_candidates=pair.num_candidates,
             choice_bias={} if scale_index else pair.choice_bias,
+            num_tests=pair.num_tests,
+            num_repetitions=len(pair.replaced_seeds),
         )
 
     def until(self, round: int) -> History:
@@ -212,6 +218,10 @@ class History:
         gain = self.compare_at_level(name, round, reference, level=level)
         bias = self.choice_bias.get(name or "", 0.0)
         return replace(gain, low=gain.low - max(bias, 0.0), high=gain.high - min(bias, 0.0))
+
+    def has_significant_gain(self, name: str | None, round: int) -> bool:
+        """Return whether a reward has got better, allowing for `num_tests`."""
+        return self.orient(name or "", self.compare(name, round, num_metrics=self.num_tests)).low > 0
 
     def orient(self, name: str, gain: Interval) -> Interval:
         """Negate the gain in a penalty, so that higher is better for every reward."""

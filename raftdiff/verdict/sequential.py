@@ -123,7 +123,8 @@ def choose_next_look(
 def keeps_gain(evidence: History, round: int) -> bool:
     """Return whether the gain at the full size is significant, and may be useful, as at the training size."""
     gain = evidence.compare(evidence.objective, round)
-    return gain.count >= MIN_COUNT and gain.low > 0 and not evidence.rules_out_gain(round)
+    is_significant = gain.count >= MIN_COUNT and evidence.has_significant_gain(evidence.objective, round)
+    return is_significant and not evidence.rules_out_gain(round)
 
 
 def _is_unconfirmed(evidence: History, round: int) -> bool:

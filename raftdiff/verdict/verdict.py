@@ -40,6 +40,7 @@ from .faults import (
 )
 from .health import compute_change, describe_truncation, find_least_variety, list_defects
 from .history import History
+from .repetition import describe_repetition, find_settling_seeds
 from .sequential import count_observations, keeps_gain
 from .share_wording import describe_share_changes, name_leaning_prompts
 from .shares import has_remaining_bias, list_unreduced_biases
@@ -255,6 +256,7 @@ def judge_model(
     if ON_OTHER_PROMPTS in elsewhere and main.kind != "unchanged":
         sentences.append(describe_other_prompts(elsewhere[ON_OTHER_PROMPTS], round))
     sentences += describe_strength(final["held-out"])
+    sentences += describe_repetition(final["held-out"])
     if shortcuts := _list_shortcuts(config, final):
         sentences.append(f"It was evaluated only with {' and '.join(shortcuts)}.")
     if config.adapter.init_from and config.adapter.reference == "start" and not has_run:  # a run's report says so
@@ -403,10 +405,13 @@ def _classify_gain(evidence: History, round: int, history: History) -> Finding:
     if biased := list_unreduced_biases(evidence, round):
         reason += f", and the class shares of {join_names(biased)} are not clearly closer to their targets"
         return Finding("inconclusive", reason, _suggest_remedy(history, may_gain=True), STILL_BIASED)
-    if gain.low > 0:
+    if evidence.has_significant_gain(evidence.objective, round):
         return Finding("healthy", f"{reason}, a significant gain")
+    if gain.low > 0:
+        reason += ", which may be chance, because this is one of several evaluations"
+        return Finding("inconclusive", reason, _advise_on_open_gain(evidence, round, history))
     if gain.high >= evidence.useful_gain:
-        advice = _advise_on_open_gain(evidence, history)
+        advice = _advise_on_open_gain(evidence, round, history)
         return Finding("inconclusive", f"{reason}, which may be chance or a useful gain", advice)
     gained = join_names(evidence.list_useful_gains(round))
     advice = f"Check in the report whether the gain in {gained} is what you wanted."
@@ -500,7 +505,9 @@ def _classify_use(use: Use, round: int) -> Finding | None:
     elif use.needs_gain and gain.count >= MIN_COUNT and evidence.rules_out_gain(round):
         finding = Finding("unimproved", f"{reason}, which rules out a useful gain", retrain)
     elif use.needs_gain and is_measurable and not keeps_gain(evidence, round):
-        finding = Finding("inconclusive", f"{reason}, which may be chance", f"{compare} {retrain}")
+        finding = Finding(
+            "inconclusive", f"{reason}, which may be chance", _advise_seeds_first(evidence, round, retrain)
+        )
     elif gain.count and not gain.excludes_zero:
         finding = Finding("healthy", f"{reason}, which may be chance")
 
@@ -599,12 +606,19 @@ def _advise_larger_evaluation(evidence: History, count: int) -> str:
     return f"To measure the gain, start a new run with {remedy}."
 
 
-def _advise_on_open_gain(evidence: History, history: History) -> str:
+def _advise_on_open_gain(evidence: History, round: int, history: History) -> str:
     if evidence.objective == HELD_OUT_PAIRS:
         return "Compare the samples in the report, or use more pairs for training and evaluation."
-    command = format_evaluate(history.config, seeds=4 * evidence.seeds_per_prompt)
-    remedy = _suggest_remedy(history, may_gain=True)
-    return f"Compare the samples in the report, or measure the gain more precisely with `{command}`. {remedy}"
+    return _advise_seeds_first(evidence, round, _suggest_remedy(history, may_gain=True))
+
+
+def _advise_seeds_first(evidence: History, round: int, remedy: str) -> str:
+    """Put more seeds before a remedy that takes training, if they would settle the result."""
+    num_seeds = find_settling_seeds(evidence, round) if evidence.objective == "reward" else None
+    if num_seeds is None:
+        return f"Compare the samples in the report. More seeds would probably not settle it. {remedy}"
+    command = format_evaluate(evidence.config, seeds=num_seeds)
+    return f"More seeds should settle it, so first measure the gain with `{command}`. If it stays small: {remedy}"
 
 
 def _advise_on_no_gain(history: History) -> str:

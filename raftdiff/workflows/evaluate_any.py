@@ -5,9 +5,11 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from itertools import compress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+import torch
 
 from raftdiff.assembly.build import build_sampler, load_model
 from raftdiff.assembly.checks import check_rewards
@@ -23,11 +25,9 @@ from raftdiff.assembly.triggers import (
     warn_if_trigger_is_unstated,
 )
 from raftdiff.config.overrides import override_config
-from raftdiff.config.paths import find_unused_name
 from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
-from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward, WeightedReward
 from raftdiff.core.types import FinalPart, PairedEvaluation, Prompt
 from raftdiff.data.prompts import PromptSource
@@ -35,9 +35,11 @@ from raftdiff.loop.evaluation.final_evaluation import FinalEvaluation
 from raftdiff.loop.evaluation.many_seeds import draw_many_seeds
 from raftdiff.loop.evaluation.references import set_reward_baselines
 from raftdiff.loop.evaluation_size import count_many_seed_images
+from raftdiff.loop.folder.fingerprints import is_evaluated_on
 from raftdiff.loop.trial import check_rewards_score_alone
 from raftdiff.reporting.cautions import add_cautions, describe_unread_prompts
-from raftdiff.reporting.report import write_evaluation_report
+from raftdiff.reporting.run_record import read_run_record
+from raftdiff.reporting.strengths import StrengthResult
 from raftdiff.reward_models.requirements import (
     check_any_prompt_has_reward,
     check_each_prompt_has_reward,
@@ -49,12 +51,12 @@ from raftdiff.runtime.processes.distributed import shared_temporary_directory
 from raftdiff.runtime.processes.interrupts import handle_stop_signals
 from raftdiff.runtime.processes.sample_batches import make_probe_batcher
 from raftdiff.stages.context import Context, Display
-from raftdiff.storage.file_errors import wrap_os_errors
 from raftdiff.verdict.history import History
 from raftdiff.verdict.verdict import Verdict, judge_model
 
-from .saved_run import SavedRun
-from .strengths import LoadedLora
+from .evidence import choose_report_path
+from .loaded_lora import LoadedLora
+from .lora_source import LoraSource, describe_strengths, get_host, name_mix
 
 if TYPE_CHECKING:
     from raftdiff.pipelines.adapted_sampler import LoraSampler
@@ -62,34 +64,9 @@ if TYPE_CHECKING:
 ADAPTER_NAME = "evaluated"
 
 
-@dataclass(frozen=True, kw_only=True)
-class LoraSource:
-    """A LoRA, and the model that it is for."""
-
-    file: Path | None
-    """Its file or folder. None if it is loaded into `pipeline`."""
-    pipeline: Any = None
-    """The caller's loaded model, instead of `model.path`."""
-    run: SavedRun | None = None
-    """The run that trained it, if any, whose base model is verified."""
-
-    @property
-    def name(self) -> str:
-        """The name of its report."""
-        from raftdiff.pipelines.lora.files import name_lora
-
-        if self.run and not self.run.is_other_file:
-            return self.run.config.name
-        return name_lora(self.file) if self.file else "lora"
-
-    def describe(self, strength: float) -> str:
-        """Say what is judged, for its report."""
-        return f"{self.file} at strength {strength:g}" if self.file else "the LoRA that was loaded into it"
-
-
 @contextmanager
 def load_any_lora(
-    lora: LoraSource,
+    loras: Sequence[LoraSource],
     config: RunConfig,
     prompts: PromptSource,
     reward_objects: Mapping[str, Reward],
@@ -98,23 +75,18 @@ def load_any_lora(
     output: Path | None,
     allow_code: bool,
     display: Display,
-) -> Iterator[tuple[LoadedLora, Path]]:
-    """Context manager that loads a LoRA, its model and the rewards. See `evaluate_lora` for the arguments and errors.
-
-    Yields:
-        The LoRA, and the path for its report.
-    """
-    from raftdiff.pipelines.lora.files import find_lora_file
-
-    file = find_lora_file(lora.file) if lora.file else None  # before the model is loaded
+) -> Iterator[LoadedLora]:
+    """Context manager that loads a LoRA or those of a mix, the model and the rewards. See `evaluate_lora`."""
+    lora = get_host(loras)
+    files = [each.weights_file for each in loras if each.file]  # before the model is loaded
     check_rewards(config, reward_objects, needs_gradients=False, allow_code=allow_code)
     held_out = load_model_prompts(prompts, config.model, lora.pipeline)
     other_prompts = build_other_prompts(config, held_out, lora.pipeline)
-    if use_trigger and (triggers := _read_triggers(lora, config)):
+    if use_trigger and (triggers := _read_triggers(loras, config)):
         config = override_config(config, adapter={"triggers": triggers})
         held_out = add_triggers(held_out, triggers)
         display.log(describe_triggers(triggers))
-    report_path = choose_report_path(config, output, lora.name)
+    report_path = choose_report_path(output, name_mix(loras))
 
     accelerator = build_accelerator(config)
     device = resolve_device(config, accelerator, lora.pipeline)
@@ -128,7 +100,7 @@ def load_any_lora(
     trained, judges = rewards[: len(config.rewards)], rewards[len(config.rewards) :]
     checks = CheckLog()
     with (
-        _load_policy(lora, file, config, str(device)) as (policy, set_strength),
+        _load_policy(lora, files, config, str(device)) as (policy, set_strengths),
         shared_temporary_directory(accelerator, Path(config.output)) as scratch,
         handle_stop_signals() as stop,
         checks.activate(strict=config.strict_checks),
@@ -141,8 +113,6 @@ def load_any_lora(
         folder = Path(scratch)
         set_reward_baselines([weighted.reward for weighted in rewards], policy, held_out, context, folder)
         _try_rewards(policy, rewards, held_out[0])
-        with wrap_os_errors(report_path):  # fail now, and not after the evaluation
-            report_path.parent.mkdir(parents=True, exist_ok=True)
         display.on_forecast(0.0, 0.0, is_final=True)
         evaluation = FinalEvaluation(
             policy=policy,
@@ -157,40 +127,50 @@ def load_any_lora(
             name="the LoRA",
         )
 
+        own_prompts = [each.run is not None and is_evaluated_on(each.run.config.folder, held_out) for each in loras]
+        records = [read_run_record(each.run.config.paths) for each in compress(loras, own_prompts) if each.run]
+        overlap_warning = next(
+            (record.overlap_warning for record in records if record and record.overlap_warning), None
+        )
+
         def judge(final: Mapping[FinalPart, PairedEvaluation]) -> Verdict:
             verdict = judge_model(History.from_pair(config, final["held-out"]), final)
             unread_warning = describe_unread_prompts([*rewards, *prompt_check.rewards], held_out)
             return add_cautions(
-                verdict, checks=checks, lacks_prompt_check=prompt_check.has_failed, unread_warning=unread_warning
+                verdict,
+                checks=checks,
+                lacks_prompt_check=prompt_check.has_failed,
+                unread_warning=unread_warning,
+                overlap_warning=overlap_warning,
             )
 
-        yield LoadedLora(name=lora.name, evaluation=evaluation, set_strength=set_strength, judge=judge), report_path
+        yield LoadedLora(
+            name=name_mix(loras),
+            subject=str(lora.file or "the LoRA that was loaded into it"),
+            strength_note=describe_strengths(loras),
+            parts=[each.identify() for each in loras if each.file],
+            runs=[each.run.config.paths for each in loras if each.run],
+            is_held_out=all(own_prompts) and not overlap_warning,
+            evaluation=evaluation,
+            set_strengths=set_strengths,
+            judge=judge,
+            report_path=report_path,
+        )
 
 
-def evaluate_any_lora(
-    lora: LoadedLora, strength: float, report_path: Path, description: str
-) -> tuple[PairedEvaluation, Verdict]:
-    """Give a LoRA the final evaluation of a run, and write a report. Returns the results on its prompts."""
+def evaluate_any_lora(lora: LoadedLora, strength: float) -> StrengthResult:
+    """Give a LoRA the final evaluation of a run, and save it with a report."""
     evaluation = lora.evaluation
     context = evaluation.context
-    lora.set_strength(strength)
+    lora.prepare_folder()
+    lora.set_strengths([strength])
     final = dict(evaluation.take_remaining_looks({}))
-    pair = final["held-out"]
     if count_many_seed_images(context.config, len(evaluation.prompts)):
-        draw_many_seeds(evaluation.policy, evaluation.prompts[0], pair, context, evaluation.folder)
-    verdict = lora.judge(final)
+        draw_many_seeds(evaluation.policy, evaluation.prompts[0], final["held-out"], context, evaluation.folder)
+    result = StrengthResult(final=final, verdict=lora.judge(final))
     if context.is_main:
-        write_evaluation_report(
-            report_path, context.config, pair, verdict, title=lora.name, lora=description, folder=evaluation.folder
-        )
-    return pair, verdict
-
-
-def choose_report_path(config: RunConfig, output: Path | None, name: str) -> Path:
-    """Return the path of the report in `output`, or else in a new folder. Raises ConfigError for a run folder."""
-    if output and RunPaths(output).has_run:
-        raise ConfigError(f"{output} is a run folder, whose report would be replaced: choose another output")
-    return RunPaths(output or Path(config.output, find_unused_name(config.output, name))).report
+        lora.save_one(evaluation, strength, result)
+    return result
 
 
 def load_rewards(
@@ -214,11 +194,11 @@ def load_rewards(
     return rewards
 
 
-def _read_triggers(lora: LoraSource, config: RunConfig) -> list[str]:
-    if lora.file is None:
-        return read_base_triggers(config.model)
-    warn_if_trigger_is_unstated(lora.file)
-    return combine_triggers([read_lora_triggers(lora.file), read_base_triggers(config.model)])
+def _read_triggers(loras: Sequence[LoraSource], config: RunConfig) -> list[str]:
+    files = [lora.file for lora in loras if lora.file]
+    for file in files:
+        warn_if_trigger_is_unstated(file)
+    return combine_triggers([*map(read_lora_triggers, files), read_base_triggers(config.model)])
 
 
 def _check_coverage(rewards: Sequence[WeightedReward], prompts: Sequence[Prompt], display: Display) -> None:
@@ -242,21 +222,22 @@ def _try_rewards(policy: LoraSampler, rewards: Sequence[WeightedReward], prompt:
 
 @contextmanager
 def _load_policy(
-    lora: LoraSource, file: Path | None, config: RunConfig, device: str
-) -> Iterator[tuple[LoraSampler, Callable[[float], None]]]:
-    """Context manager that loads the model and the weights in `file`, and yields it with a setter of their strength."""
+    lora: LoraSource, files: Sequence[Path], config: RunConfig, device: str
+) -> Iterator[tuple[LoraSampler, Callable[[Sequence[float]], None]]]:
+    """Context manager that loads the model and the LoRAs in `files`, and yields it with a setter of their strengths."""
     from raftdiff.pipelines.adapted_sampler import LoraSampler, check_has_separate_lora
     from raftdiff.pipelines.lora.apply import AttachedLokr, scale_lora
     from raftdiff.pipelines.lora.companions import use_chat_template
     from raftdiff.pipelines.lora.lokr import is_lokr, read_lokr
     from raftdiff.pipelines.lora.lora import inject_frozen_lora, list_adapters, load_frozen_lora
+    from raftdiff.pipelines.lora.mixing import mix_loras
     from raftdiff.pipelines.lora.read import read_lora
     from raftdiff.runtime.devices.memory import list_modules, list_text_encoders
 
     pipeline = load_model(config.model, device) if lora.pipeline is None else lora.pipeline
-    weights = {}
+    parts = []
     updates = {}
-    if file is None:
+    if not files:
         check_has_separate_lora(pipeline)
         adapted = [module for module in list_modules(pipeline) if list_adapters(module)]
     elif any(list_adapters(module) for module in list_modules(pipeline)):
@@ -265,13 +246,15 @@ def _load_policy(
             f"to evaluate {lora.file}, call unload_lora_weights() first"
         )
     else:
-        if is_lokr(file):
-            updates = read_lokr(file, pipeline, 1.0)
+        if is_lokr(files[0]):  # a mix has none
+            updates = read_lokr(files[0], pipeline, 1.0)
         else:
-            weights = read_lora(file, pipeline)
-        adapted = [getattr(pipeline, component) for component in {name.split(".")[0] for name in (*weights, *updates)}]
+            parts = [read_lora(file, pipeline) for file in files]
+        components = {name.split(".")[0] for weights in (*parts, updates) for name in weights}
+        adapted = [getattr(pipeline, component) for component in components]
         if config.model.modality == "text":
-            use_chat_template(pipeline.tokenizer, file)
+            for file in reversed(files):  # so that the first template stays
+                use_chat_template(pipeline.tokenizer, file)
 
     # Otherwise the sampler would give both models the same cached encodings of the prompts.
     has_encoder_lora = any(encoder in adapted for encoder in list_text_encoders(pipeline))
@@ -279,16 +262,23 @@ def _load_policy(
     sampler = build_sampler(config.model_copy(update={"adapter": adapter}), pipeline)
     if lora.run and config.model.quantization in (None, lora.run.config.model.quantization):
         lora.run.verify(sampler.pipeline)
-    inject_frozen_lora(sampler.pipeline, copy.deepcopy(weights), ADAPTER_NAME)  # the model takes these tensors over
+
+    def compute_weights(strengths: Sequence[float]) -> dict[str, torch.Tensor]:
+        if len(parts) > 1:
+            return mix_loras(parts, strengths)
+        return scale_lora(sampler.pipeline, parts[0], strengths[0]) if parts else {}
+
+    # The model takes these tensors over.
+    inject_frozen_lora(sampler.pipeline, copy.deepcopy(compute_weights([1.0] * len(parts))), ADAPTER_NAME)
     for module in list_modules(sampler.pipeline):
         module.eval()  # peft adds layers in training mode
     lokr = AttachedLokr(sampler.pipeline, updates)
 
-    def set_strength(strength: float) -> None:
-        lokr.strength = strength
-        load_frozen_lora(sampler.pipeline, scale_lora(sampler.pipeline, weights, strength), ADAPTER_NAME)
+    def set_strengths(strengths: Sequence[float]) -> None:
+        lokr.strength = strengths[0]
+        load_frozen_lora(sampler.pipeline, compute_weights(strengths), ADAPTER_NAME)
 
     try:
-        yield LoraSampler(sampler, lokr), set_strength
+        yield LoraSampler(sampler, lokr), set_strengths
     finally:
         lokr.remove()

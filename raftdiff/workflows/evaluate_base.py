@@ -26,7 +26,8 @@ from raftdiff.stages.context import Context, Display
 from raftdiff.stages.evaluate import evaluate
 from raftdiff.storage.file_errors import wrap_os_errors
 
-from .evaluate_any import choose_report_path, load_rewards
+from .evaluate_any import load_rewards
+from .evidence import choose_report_path
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,7 +52,7 @@ def evaluate_base_model(
 
     Args:
         config: the settings.
-        output: the folder of the report. By default, a new one in `config.output`.
+        output: the folder of the report. By default, a new one in `runs/evaluations`.
         allow_code: whether names like `module:Class` may be imported.
         display: shows the progress.
 
@@ -64,7 +65,7 @@ def evaluate_base_model(
 
     check_rewards(config, {}, needs_gradients=False, allow_code=allow_code)
     prompts = load_model_prompts(config.evaluation.prompts or [], config.model, None)
-    report_path = choose_report_path(config, output, "base-model")
+    report_path = choose_report_path(output, "base-model")
     accelerator = build_accelerator(config)
     device = resolve_device(config, accelerator, None)
     config = resolve_dtypes(config, device, reward_objects={}, allow_code=allow_code)

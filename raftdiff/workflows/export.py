@@ -17,7 +17,7 @@ import torch
 from huggingface_hub import HfApi
 from safetensors.torch import load_file
 
-from raftdiff.assembly.triggers import TRIGGERS_FILE, combine_triggers, read_base_triggers, read_lora_header
+from raftdiff.assembly.triggers import TRIGGERS_FILE, combine_triggers, read_base_triggers
 from raftdiff.config.loading import validate_settings
 from raftdiff.config.paths import expand_path
 from raftdiff.config.schema import BaseConfig, Dtype, ModelConfig, RunConfig
@@ -25,19 +25,16 @@ from raftdiff.core.commands import format_command
 from raftdiff.core.errors import ConfigError, ExportMismatchError, StorageError, WeightsError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.policy import LoraFormat
-from raftdiff.core.types import JsonObject, Sample
+from raftdiff.core.types import JsonObject
+from raftdiff.loop.folder.migration import has_private_entries
+from raftdiff.pipelines.lora.files import build_header, read_header
 from raftdiff.reporting.model_card import (
     MODEL_CARD_FILE,
-    PREVIEW_FILE,
-    build_modelspec,
-    build_provenance,
     format_mismatch_warning,
-    format_model_card,
     format_skipped_layers,
     format_unverified_warning,
 )
 from raftdiff.reporting.public_names import hide_local_paths, hide_model_sources
-from raftdiff.reporting.result import Result
 from raftdiff.reporting.sidecars import write_sidecars
 from raftdiff.reporting.usage import PATH_PLACEHOLDER
 from raftdiff.runtime.devices.precision import DTYPES
@@ -47,13 +44,13 @@ from raftdiff.runtime.processes.import_warnings import suppress_import_warnings
 from raftdiff.storage.file_errors import wrap_os_errors
 from raftdiff.storage.files import write_file
 from raftdiff.storage.manifests import MANIFEST, is_intact, publish_folder, read_meta
-from raftdiff.storage.metrics import read_finished_reports
 from raftdiff.storage.safetensors_files import publish_safetensors, sort_header, write_safetensors
-from raftdiff.storage.samples import open_evaluation_store
 
+from .export_source import ExportSource, MixExport, RunExport, open_export_source
+from .lora_source import check_mix, check_sources, check_strengths, find_source
 from .runs import RunLike
 from .saved_run import SavedRun, find_saved_run, open_run
-from .scaled_lora import can_scale_without_model, copy_scaled, has_private_settings
+from .scaled_lora import can_scale_without_model, copy_scaled
 
 if TYPE_CHECKING:
     from raftdiff.pipelines.policy import PipelinePolicy
@@ -61,7 +58,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 MAX_SHARD_SIZE = "50GB"  # ComfyUI reads no shards, and diffusers' default of 10 GB would split SDXL's UNet in fp32
-BASE_ENTRIES = ("raftdiff.base_fingerprint", "raftdiff.base_dtype")  # of a header; they need the model's weights
 MODULAR_INDEX = "modular_model_index.json"
 
 
@@ -74,29 +70,29 @@ class _ExportOptions(BaseConfig):
 @block_hub_kernels()
 @default_torch_state()
 def export_lora(
-    run: RunLike,
+    run: RunLike | Sequence[RunLike],
     *,
     format: LoraFormat = "diffusers",
     dtype: Dtype = "fp32",
     output: str | Path | None = None,
     round: int | None = None,
-    strength: float = 1.0,
+    strength: float | Sequence[float] = 1.0,
     model: str | Path | None = None,
     pipeline: object = None,
 ) -> Path:
-    """Convert the LoRA of a finished run, like `raftdiff export`.
+    """Convert the LoRA of a finished run, or mix several LoRAs into one, like `raftdiff export`.
 
     The export is reloaded to verify it, and a warning is logged if it differs from the trained LoRA. If only the
     strength changes, the run's verified file is scaled, and no model is loaded.
 
     Args:
-        run: the run folder, the folder of a round in it, or its configuration.
+        run: the run folder, the folder of a round in it, or its configuration. Or a list of runs and LoRA files to mix.
         format: `diffusers` for a folder with a model card, or `kohya` for a single file for ComfyUI and the web UIs,
             with a .png and a .json for LoRA browsers beside it.
         dtype: precision of the weights: `fp32`, `bf16` or `fp16`.
-        output: the folder or file to write. Defaults to one in the run folder.
+        output: the folder or file to write. Defaults to one in the run folder, or for a mix in `runs/mixes`.
         round: the round whose LoRA to use, from 1. Defaults to the one that the run exports.
-        strength: the factor that multiplies the LoRA's update; 0 is the base model.
+        strength: the factor that multiplies the LoRA's update; 0 is the base model. For a mix, one for each LoRA.
         model: another checkpoint to use the LoRA on, such as a distilled one or a fine-tune.
         pipeline: the run's loaded base model, or a pair of a language model and its tokenizer. It is left unchanged.
 
@@ -107,33 +103,25 @@ def export_lora(
     Raises:
         ConfigError: the model family does not support the format, or `output` exists and is not an earlier export.
         DataError: the folder is not a run.
-        WeightsError: the run's LoRA is missing or corrupt.
+        WeightsError: a LoRA is missing or corrupt, or those of a mix are DoRAs or have different base models.
 
     Examples:
         >>> print(raftdiff.export_lora("runs/demo", format="kohya", dtype="fp16"))
         runs/demo/demo-kohya.safetensors
     """
     validate_settings(_ExportOptions, {"format": format, "dtype": dtype}, where="export")
-    is_unchanged = format == "diffusers" and dtype == "fp32" and output is None and strength == 1
-    if is_unchanged:
+    if isinstance(run, RunLike) and (format, dtype, output, strength) == ("diffusers", "fp32", None, 1):
         return find_saved_run(run, round).find_lora()
-    if pipeline is None and is_scaled_copy(
-        run, format=format, dtype=dtype, round=round, strength=strength, model=model
-    ):
-        saved = find_saved_run(run, round)
-        target = expand_path(output or saved.config.folder / f"lora{_format_suffix(saved.round, strength)}-{dtype}")
-        _write_scaled_copy(saved, strength, target)
+    options: dict[str, Any] = {"round": round, "strength": strength, "model": model}
+    if isinstance(run, RunLike) and pipeline is None and is_scaled_copy(run, format=format, dtype=dtype, **options):
+        export = RunExport(find_saved_run(run, round), *check_strengths([strength]))
+        target = expand_path(output or export.name_target(format, dtype))
+        _write_scaled_copy(export, target)
         return target
-    with open_run(run, round=round, model=model, pipeline=pipeline) as saved:
-        config = saved.config
-        _reject_full_fine_tune(config, "convert")
-        suffix = _format_suffix(saved.round, strength)
-        if format == "kohya":
-            target = expand_path(output or config.folder / f"{config.name}{suffix}-kohya.safetensors")
-            _write_kohya_file(saved, strength, target, dtype)
-        else:
-            target = expand_path(output or config.folder / f"lora{suffix}-{dtype}")
-            _write_lora_folder(saved, strength, target, dtype)
+    with open_export_source(run, pipeline=pipeline, **options) as source:
+        target = expand_path(output or source.name_target(format, dtype))
+        write = _write_kohya_file if format == "kohya" else _write_lora_folder
+        write(source, target, dtype)
     return target
 
 
@@ -147,20 +135,15 @@ def is_scaled_copy(
     return can_scale_without_model(find_saved_run(run, round))
 
 
-def _write_scaled_copy(saved: SavedRun, strength: float, target: Path) -> None:
-    lora = saved.find_lora()
+def _write_scaled_copy(export: RunExport, target: Path) -> None:
     _check_output_folder(target)
-    with publish_folder(target, meta=read_meta(lora)) as staging:
-        copy_scaled(lora, staging, strength)
+    meta = export.build_meta()
+    with publish_folder(target, meta=meta) as staging:
+        copy_scaled(export.lora, staging, export.strength, export.build_provenance())
+        hide_model_sources(staging)
         for file in staging.glob("*.safetensors"):
             sort_header(file)
-        _write_scaled_card(staging, saved, strength, read_meta(lora))
-
-
-def _write_scaled_card(folder: Path, saved: SavedRun, strength: float, meta: JsonObject) -> None:
-    result = Result.from_reports(saved.config, read_finished_reports(saved.config.folder))
-    card = format_model_card(result, has_preview=False, meta=meta, strength=strength, round=saved.round)
-    (folder / MODEL_CARD_FILE).write_text(card, encoding="utf-8")
+        export.write_card(staging, meta)
 
 
 def convert_for_comfyui(run: RunLike, output: Path, *, round: int | None = None) -> None:
@@ -178,61 +161,59 @@ def convert_for_comfyui(run: RunLike, output: Path, *, round: int | None = None)
         ResumeError: the run has not finished that round.
         WeightsError: the LoRA is missing or corrupt, or the configuration of the model cannot be read.
     """
-    from raftdiff.pipelines.diffusion.loading import build_meta_pipeline
-    from raftdiff.pipelines.lora.kohya import COMFYUI_DTYPE, save_kohya
-    from raftdiff.pipelines.lora.lora import build_header
-    from raftdiff.pipelines.lora.read import read_lora
-
     with open_run(run, round=round) as saved:
-        config = saved.config
-        _reject_full_fine_tune(config, "convert")
-        lora = saved.find_lora()
+        export = RunExport(saved, 1.0)
+    config = saved.config
     if config.adapter.method == "dora":
         command = format_command(
-            "raftdiff", "export", config.folder, "--round", read_meta(lora)["round"], "--format", "kohya"
+            "raftdiff", "export", config.folder, "--round", read_meta(export.lora)["round"], "--format", "kohya"
         )
         raise ConfigError(f"a DoRA can only be converted with the weights of its model: run `{command}`")
-    pipeline = build_meta_pipeline(config.model)
-    state = read_lora(lora, pipeline)
-    base_entries = {key: value for key, value in read_lora_header(lora).items() if key in BASE_ENTRIES}
-    metadata = build_provenance(config) | build_modelspec(config, _list_saved_samples(config, lora))
-    header = base_entries | build_header(metadata)
+    _convert_without_weights(export, output)
+
+
+def convert_mix_for_comfyui(loras: Sequence[Path], strengths: Sequence[float], model: ModelConfig, output: Path) -> str:
+    """Write a mix of LoRAs for a model like `convert_for_comfyui`, and return a name for it.
+
+    Raises:
+        ConfigError: the model family has no kohya format.
+        WeightsError: a LoRA is missing or corrupt, or they cannot be mixed.
+    """
+    sources = [find_source(lora) for lora in loras]
+    check_sources(sources)
+    saved = SavedRun(config=RunConfig(model=model), is_other_model=True)
+    with TemporaryDirectory() as scratch:
+        export = MixExport(sources, check_mix(strengths, len(sources)), saved, Path(scratch))
+        _convert_without_weights(export, output)
+    return export.name
+
+
+def _convert_without_weights(source: ExportSource, output: Path) -> None:
+    from raftdiff.pipelines.diffusion.loading import build_meta_pipeline
+    from raftdiff.pipelines.lora.kohya import COMFYUI_DTYPE, save_kohya
+
+    pipeline = build_meta_pipeline(source.saved.config.model)
+    state = source.read_weights(pipeline)
+    header = source.read_base_entries() | build_header(source.build_provenance() | source.build_modelspec())
     with publish_safetensors(output) as staged:
         skipped_layers = save_kohya(staged, pipeline, state, header, COMFYUI_DTYPE)
     if skipped_layers:
         logger.warning(format_skipped_layers(output, skipped_layers))
 
 
-def _list_saved_samples(config: RunConfig, lora: Path) -> list[Sample]:
-    """List the held-out samples of a LoRA's round, at the strength of its weights."""
-    reports = read_finished_reports(config.folder)
-    meta = read_meta(lora)
-    if "strength" in meta:
-        return Result.from_reports(config, reports).list_samples()[1]
-    return open_evaluation_store(config.folder, reports[0].evaluations[0].guidance_scale).list_samples(meta["round"])
-
-
-def _format_suffix(round: int | None, strength: float) -> str:
-    """Return the part of an export's default name that tells its round and strength."""
-    suffix = "" if round is None else f"-round-{round}"
-    return suffix if strength == 1 else f"{suffix}-strength-{strength:g}"
-
-
-def _write_kohya_file(saved: SavedRun, strength: float, target: Path, dtype: Dtype) -> None:
+def _write_kohya_file(source: ExportSource, target: Path, dtype: Dtype) -> None:
     """Write a LoRA as one file, with its preview and triggers beside it."""
-    from raftdiff.pipelines.lora.files import read_header
-    from raftdiff.pipelines.lora.lora import build_header
-
     if target.suffix != ".safetensors":
         raise ConfigError(f"output {target}: kohya is a single file; give a name that ends in .safetensors")
-    config = saved.config
-    lora = saved.find_lora()
-    is_scaled_or_earlier = strength != 1 or saved.round is not None
-    if is_scaled_or_earlier and target.resolve() == config.paths.comfyui_lora.resolve():
+    config = source.saved.config
+    paths = RunPaths(target.resolve().parent)
+    is_own_lora = source.strength == 1 and [file.resolve() for file in source.list_files()] == [paths.lora]
+    if paths.has_run and target.resolve() == paths.comfyui_lora and not is_own_lora:
         raise ConfigError(f"output {target} is the file of the run's own LoRA; give another name")
-    policy = _load_policy(saved, lora, strength)
-    samples = _list_saved_samples(config, lora)
-    metadata = build_provenance(config) | build_modelspec(config, samples)
+    if any(target.resolve() == file.resolve() for file in source.list_files()):
+        raise ConfigError(f"output {target} is one of the LoRAs to mix; give another name")
+    policy = _load_policy(source)
+    metadata = source.build_provenance() | source.build_modelspec()
     with TemporaryDirectory() as scratch, wrap_os_errors(Path(scratch)):
         file = Path(scratch) / target.name
         export = partial(policy.export, file, metadata, format="kohya", dtype=dtype)
@@ -240,33 +221,27 @@ def _write_kohya_file(saved: SavedRun, strength: float, target: Path, dtype: Dty
             write_safetensors(file, load_file(file, backend="pread"), read_header(file) | build_header(outcome))
         sort_header(file)
         write_file(target, file.read_bytes())
-    write_sidecars(target, config, samples)
+    write_sidecars(target, config, source.find_findings().pictures.samples)
     if config.adapter.method == "dora":
         logger.warning(
             "%s is a DoRA for ComfyUI, and other programs apply its magnitudes differently: use %s in diffusers, "
             "and --merged elsewhere",
             target,
-            lora,
+            *source.list_files(),
         )
 
 
-def _write_lora_folder(saved: SavedRun, strength: float, target: Path, dtype: Dtype) -> None:
+def _write_lora_folder(source: ExportSource, target: Path, dtype: Dtype) -> None:
     """Write a LoRA with its model card."""
-    lora = saved.find_lora()
     _check_output_folder(target)
-    policy = _load_policy(saved, lora, strength)
-    meta = _read_origin(lora)
+    policy = _load_policy(source)
+    meta = source.build_meta()
     with publish_folder(target, meta=meta) as staging:
-        export = partial(policy.export, staging, build_provenance(saved.config), dtype=dtype)
-        meta |= _export_and_verify(export, saved.config, target)
+        export = partial(policy.export, staging, source.build_provenance(), dtype=dtype)
+        meta |= _export_and_verify(export, source.saved.config, target)
         for file in staging.glob("*.safetensors"):
             sort_header(file)
-        if strength != 1:
-            _write_scaled_card(staging, saved, strength, meta)
-        elif not has_private_settings(lora):
-            for name in (MODEL_CARD_FILE, PREVIEW_FILE):
-                if (lora / name).exists():
-                    shutil.copy(lora / name, staging)
+        source.write_card(staging, meta, policy.load_snippet(PATH_PLACEHOLDER))
 
 
 def _export_and_verify(export: Callable[[], str | None], config: RunConfig, target: Path) -> JsonObject:
@@ -275,38 +250,33 @@ def _export_and_verify(export: Callable[[], str | None], config: RunConfig, targ
         reason = export()
     except ExportMismatchError as error:
         logger.warning(format_mismatch_warning(target, error.difference))
-        return {"check": hide_local_paths(error.difference, config)}
+        return {"mismatch": hide_local_paths(error.difference, config)}
     if reason is None:
         return {}
     logger.warning(format_unverified_warning(target, reason))
     return {"unverified": reason}
 
 
-def _read_origin(lora: Path) -> JsonObject:
-    """Read the manifest entries of a LoRA that hold for its exports too, which are verified anew."""
-    return {key: value for key, value in read_meta(lora).items() if key not in ("check", "unverified")}
-
-
-def _load_policy(saved: SavedRun, lora: Path, strength: float) -> PipelinePolicy:
+def _load_policy(source: ExportSource) -> PipelinePolicy:
     """Load the model with a LoRA. Another base model is only worth a warning, because the LoRA stays the same."""
     from raftdiff.assembly.build import build_policy
     from raftdiff.assembly.devices import get_default_device
-    from raftdiff.pipelines.lora.apply import scale_lora
     from raftdiff.pipelines.lora.lora import Lora
-    from raftdiff.pipelines.lora.read import read_lora
 
+    saved = source.saved
     config = saved.config
-    adapter = config.adapter.model_copy(update={"init_from": str(lora), "rank": None, "targets": None})
     # This machine may have neither the run's kernels nor its training adapter.
     model = config.model.model_copy(update={"attention": "sdpa", "training_adapter": None, "compile": False})
     pipeline = saved.load_model(model, get_default_device())
+    lora = source.find_weights(pipeline)
+    adapter = config.adapter.model_copy(update={"init_from": str(lora), "rank": None, "targets": None})
     policy = build_policy(config.model_copy(update={"adapter": adapter, "model": model}), pipeline)
     assert isinstance(policy.adapter, Lora)
     with policy.adapter.disabled():
         if mismatch := saved.find_mismatch(policy.pipeline):
             logger.warning("%s; the LoRA is exported, but gives other results on this model", mismatch)
-    if strength != 1:
-        policy.adapter.load_weights(scale_lora(policy.pipeline, read_lora(lora, policy.pipeline), strength))
+    if source.strength != 1:
+        policy.adapter.load_weights(source.read_weights(policy.pipeline))
     return policy
 
 
@@ -314,12 +284,12 @@ def _load_policy(saved: SavedRun, lora: Path, strength: float) -> PipelinePolicy
 @block_hub_kernels()
 @default_torch_state()
 def export_merged(
-    run: RunLike,
+    run: RunLike | Sequence[RunLike],
     *,
     dtype: Dtype = "fp32",
     output: str | Path | None = None,
     round: int | None = None,
-    strength: float = 1.0,
+    strength: float | Sequence[float] = 1.0,
     model: str | Path | None = None,
     pipeline: object = None,
 ) -> Path:
@@ -328,11 +298,11 @@ def export_merged(
     The export is reloaded to verify it, and a warning is logged if its weights differ.
 
     Args:
-        run: the run folder, the folder of a round in it, or its configuration.
+        run: the run folder, the folder of a round in it, or its configuration. Or a list of runs and LoRA files to mix.
         dtype: precision of the weights: `fp32`, `bf16` or `fp16`.
         output: the folder to write. Defaults to `merged` in the run folder.
         round: the round whose LoRA to use, from 1. Defaults to the one that the run exports.
-        strength: the factor that multiplies the LoRA's update; 0 is the base model.
+        strength: the factor that multiplies the LoRA's update; 0 is the base model. For a mix, one for each LoRA.
         model: another checkpoint to use the LoRA on, such as a distilled one or a fine-tune.
         pipeline: the run's loaded base model, or a pair of a language model and its tokenizer. It is copied.
 
@@ -351,14 +321,12 @@ def export_merged(
         >>> pipe = DiffusionPipeline.from_pretrained(folder)
     """
     validate_settings(_ExportOptions, {"dtype": dtype}, where="export")
-    with open_run(run, round=round, model=model, pipeline=pipeline) as saved:
-        config = saved.config
-        _reject_full_fine_tune(config, "merge")
-        lora = saved.find_lora()
-        target = expand_path(output or config.folder / f"merged{_format_suffix(saved.round, strength)}")
+    with open_export_source(run, round=round, strength=strength, model=model, pipeline=pipeline) as source:
+        config = source.saved.config
+        target = expand_path(output or source.name_target("merged", dtype))
         _check_output_folder(target)
-        merged = _merge_lora(saved, lora, strength, dtype)
-    meta = _read_origin(lora)
+        merged = _merge_lora(source, dtype)
+    meta = source.build_meta()
     with publish_folder(target, meta=meta) as staging:
         if config.model.modality == "image":
             _save_diffusion_pipeline(merged, staging, target)
@@ -369,13 +337,13 @@ def export_merged(
         hide_model_sources(staging)
         saved_model = ModelConfig(modality=config.model.modality, path=str(staging), dtype=dtype)
         if difference := _compare_with_saved(merged, saved_model):
-            meta["check"] = hide_local_paths(difference, config)
+            meta["mismatch"] = hide_local_paths(difference, config)
     if difference:
         logger.warning(format_mismatch_warning(target, difference))
     return target
 
 
-def _merge_lora(saved: SavedRun, lora: Path, strength: float, dtype: Dtype) -> Any:
+def _merge_lora(source: ExportSource, dtype: Dtype) -> Any:
     """Return the run's model with its LoRA merged, and only then rounded to `dtype`.
 
     Rounding the base model first would lose much of a small update, because the sums round back to the same values.
@@ -383,7 +351,10 @@ def _merge_lora(saved: SavedRun, lora: Path, strength: float, dtype: Dtype) -> A
     from raftdiff.pipelines.lora.apply import load_lora
     from raftdiff.runtime.devices.memory import list_modules
 
+    saved = source.saved
+    strength = source.strength
     pipeline = _load_for_merging(saved, dtype)
+    lora = source.find_weights(pipeline)
     if not _is_more_precise(saved, dtype):  # merging in fp32 would take twice the memory for the same result
         load_lora(pipeline, str(lora), strength)
         return pipeline
@@ -457,13 +428,6 @@ def _save_diffusion_pipeline(pipeline: Any, folder: Path, destination: Path) -> 
             component.save_pretrained(folder / name, state_dict=weights, save_original_format=False)
 
 
-def _reject_full_fine_tune(config: RunConfig, action: str) -> None:
-    if config.adapter.method == "full":
-        raise ConfigError(
-            f"adapter.method: full trains no LoRA to {action}; {config.folder / 'lora'} has the whole denoiser"
-        )
-
-
 def _check_output_folder(target: Path) -> None:
     """Raise ConfigError if writing `target` would replace anything but an earlier export."""
     if not target.exists():
@@ -520,7 +484,7 @@ def push_to_hub(folder: str | Path, repo: str, *, private: bool = True, files: S
     folder = expand_path(folder)
     if not (folder / MANIFEST).is_file():  # a whole run folder would publish its prompts and samples
         raise ConfigError(f"{folder} is not an exported folder; pass the `lora` folder of a run, or an export")
-    if has_private_settings(folder):
+    if any(has_private_entries(read_header(file)) for file in folder.glob("*.safetensors")):
         raise ConfigError(
             f"the LoRA in {folder} holds settings of its run, with local paths: write one without them with "
             "`raftdiff export RUN --output FOLDER`, and push that"

@@ -1,12 +1,17 @@
-"""Write the report of a run from its folder, without loading a model."""
+"""Write the report and the model card of a run from its folder, without loading a model."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
+from raftdiff.core.layout import RunPaths
+from raftdiff.loop.folder.migration import read_lora_meta
 from raftdiff.loop.folder.report import write_run_report
+from raftdiff.reporting.model_card import MODEL_CARD_FILE, PREVIEW_FILE, format_model_card
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.run_record import read_run_record
+from raftdiff.storage.lock import RunLock, is_locked
+from raftdiff.storage.manifests import replace_published_file
 from raftdiff.storage.metrics import read_finished_reports
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
 
@@ -45,3 +50,22 @@ def rewrite_report(run: RunLike) -> Result:
     evaluation_store = open_evaluation_store(config.folder, result.base[0].guidance_scale)
     write_run_report(result, SampleStore(config.folder), evaluation_store, warn=notes.append)
     return replace(result, notes=tuple(notes))
+
+
+def update_report(paths: RunPaths, *, with_card: bool = False) -> None:
+    """Write the report again, and the model card if the verdict has changed. A run that trains does so when it ends.
+
+    Raises:
+        RaftdiffError: the run cannot be read or written.
+        OSError: the manifest of its LoRA cannot be read.
+    """
+    if is_locked(paths.lock):
+        return
+    with RunLock(paths.folder):
+        result = rewrite_report(paths.folder)
+        if not with_card:
+            return
+        meta = read_lora_meta(paths.lora)
+        if result.verdict.round == meta["round"]:
+            card = format_model_card(result, has_preview=(paths.lora / PREVIEW_FILE).exists(), meta=meta)
+            replace_published_file(paths.lora, MODEL_CARD_FILE, card.encode())

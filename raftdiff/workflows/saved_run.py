@@ -15,7 +15,7 @@ from raftdiff.config.run_commands import format_resume
 from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RunConfig
 from raftdiff.core.commands import format_command
 from raftdiff.core.errors import ConfigError, ResumeError, WeightsError
-from raftdiff.storage.manifests import check_manifest
+from raftdiff.storage.manifests import check_manifest, read_meta
 from raftdiff.storage.metrics import read_finished_reports
 from raftdiff.storage.run_status import is_finished
 from raftdiff.verdict.verdict import compute_run_verdict
@@ -61,6 +61,8 @@ class SavedRun:
     def find_lora(self) -> Path:
         """Return the verified folder of the LoRA: that of the requested round, or the exported one.
 
+        This is strength 1 for every command. If the run has scaled its export, that round also means the scaled file.
+
         Raises:
             WeightsError: it is missing or corrupt.
             ResumeError: the run has not finished that round.
@@ -71,7 +73,7 @@ class SavedRun:
                 f"{self.path} is neither the LoRA of its run nor that of a round: give {self.config.folder}, and "
                 "choose with --round and --strength"
             )
-        if self.round is not None:
+        if self.round is not None and not self._names_scaled_round():
             lora = self.config.paths.round_lora(self.find_round())
             try:
                 check_manifest(lora)
@@ -87,9 +89,17 @@ class SavedRun:
             raise WeightsError(
                 f"{lora} has no finished LoRA: {error}; `{self._resume_command}` writes it, or choose a --round"
             ) from error
-        if not is_finished(self.config.folder):
+        if self.round is None and not is_finished(self.config.folder):
             logger.warning("%s is from before the latest rounds; `%s` updates it", lora, self._resume_command)
         return lora
+
+    def _names_scaled_round(self) -> bool:
+        """Return whether the run has exported the requested round at a lower strength. A path means its own file."""
+        try:
+            meta = read_meta(self.config.paths.lora)
+        except OSError:
+            return False
+        return self.path is None and "strength" in meta and meta["round"] == self.round
 
     @property
     def _resume_command(self) -> str:
@@ -121,6 +131,15 @@ class SavedRun:
         from .model_verification import find_model_mismatch
 
         return None if self.is_other_model else find_model_mismatch(self.config, pipeline)
+
+
+def describe_base_strength(lora: Path) -> str:
+    """Say what strength 1 is, for the result of `SavedRun.find_lora`."""
+    meta = read_meta(lora)
+    if "strength" in meta:
+        weights = f"round {meta['round']}, scaled to {meta['strength']:g} of its trained weights"
+        return f"Strength 1 is the run's exported file: {weights}."
+    return f"Strength 1 is round {meta['round']}, as it was trained."
 
 
 def find_saved_run(run: RunLike, round: int | None = None) -> SavedRun:

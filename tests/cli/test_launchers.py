@@ -31,7 +31,7 @@ def test_accelerate_launch_trains_with_options(write_run_config):
 
 
 def test_evaluate_in_two_processes_prints_numbers_of_one(finished_run, tmp_path):
-    args = ("evaluate", finished_run, "--seeds", 8)
+    args = ("evaluate", finished_run, "--seeds", 8, "--steps", 2, "--output", tmp_path / "evaluation")
     main, other = run_on_nodes([tmp_path, tmp_path], *args)
     alone = run_cli(*args)
     assert (main.code, other.code) == (0, 0)

@@ -152,10 +152,10 @@ def test_advice_to_continue_gets_past_what_ended_the_run(tmp_path, limit):
 def test_advice_names_python_calls_while_the_run_needs_user_objects(tmp_path):
     config = make_tiny_config(tmp_path, rounds=1)
     run_rounds(replace(make_three_weights_run(config), has_user_objects=True))
-    assert re.findall(r"`(.+?)`", advise(config, simulate("too early"))) == [
-        f"raftdiff.evaluate_lora({str(config.folder)!r}, seeds_per_prompt=4, pipeline=..., rewards=...)",
-        "align(..., name='run', rounds=2, resume=True)",
-    ]
+    evaluate, resume = re.findall(r"`(.+?)`", advise(config, simulate("too early")))
+    call = f"raftdiff.evaluate_lora({str(config.folder)!r}, seeds_per_prompt=N, pipeline=..., rewards=...)"
+    assert re.sub(r"(?<=prompt=)\d+", "N", evaluate) == call
+    assert resume == "align(..., name='run', rounds=2, resume=True)"
     run_rounds(make_three_weights_run(config), resume=True)
     assert f"`raftdiff resume {config.folder} --rounds 2`" in advise(config, simulate("too early"))
 

@@ -161,7 +161,7 @@ def test_export_that_cannot_be_verified_is_not_called_wrong(tmp_path: Path):
     meta = read_meta(result.lora_path)
     assert "not verified" in str(result)
     assert "memory" in meta["unverified"]
-    assert "check" not in meta
+    assert "mismatch" not in meta
     assert "**Not verified:**" in (result.lora_path / "README.md").read_text(encoding="utf-8")
 
 

@@ -154,7 +154,7 @@ def test_failed_export_check_keeps_lora_and_reports_it(tmp_path, reference_adapt
     assert f"{result.lora_path} is kept, but loaded again it does not reproduce" in note and "14.0% off" in note
     assert f"`raftdiff resume {result.folder}` writes it again" in note
     assert display.messages[-1] == note and note in repr(result)
-    assert read_meta(result.lora_path)["check"] == "its outputs are 14.0% off"
+    assert read_meta(result.lora_path)["mismatch"] == "its outputs are 14.0% off"
     assert "did not reproduce the trained model: its outputs are 14" in (result.lora_path / "README.md").read_text()
     assert result.report_path.is_file()
 

@@ -114,7 +114,7 @@ def test_verdict_and_cautions_are_the_same_everywhere(renamed):
     for text in (terminal, report, card, repr(result), evaluation):
         for sentence in (result.verdict.summary, caution, result.verdict.message):
             assert sentence in text
-    assert evaluation == str(result.verdict)
+    assert evaluation.startswith(f"{result.verdict}\nStrength 1 is round 1, as it was trained.\nreport  ")
 
 
 def test_lora_that_is_advised_against_is_not_offered(renamed):

@@ -109,11 +109,12 @@ def test_lora_that_overflows_is_broken(tmp_path):
 
 def test_lora_of_a_run_takes_another_reward_and_the_settings_of_the_run(tmp_path):
     run = raftdiff.run_rounds(make_pipeline_run(make_tiny_config(tmp_path, rounds=1)))
-    report = run.report_path.read_bytes()
     result = raftdiff.evaluate_lora(run.folder, pipeline=make_tiny_pipeline(), reward=brightness, prompts=PROMPTS[:2])
     assert result.config.sampling.num_inference_steps == 2
     assert result.aligned[0].gains["brightness"].mean != 0
-    assert run.report_path.read_bytes() == report
+    report = run.report_path.read_text(encoding="utf-8")
+    assert f"Round 1 is {run.verdict.kind}" in report
+    assert "./evaluations/1/report.html" in report
 
 
 def test_peft_model_is_compared_with_its_base():

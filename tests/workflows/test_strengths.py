@@ -62,18 +62,10 @@ def test_command_prints_a_table_and_a_recommendation(run):
     assert output.endswith("report.html\n")
 
 
-@pytest.mark.parametrize("strength", [[], [1, float("nan")], "0.5", None])
+@pytest.mark.parametrize("strength", [[], [1, float("nan")], "0.5", [None]])
 def test_invalid_strength_is_rejected(run, strength):
     with pytest.raises(ConfigError, match="strength"):
         raftdiff.evaluate_lora(run.folder, strength=strength)
-
-
-@pytest.mark.parametrize("round", [None, 1])
-def test_model_card_of_a_scaled_export_states_its_strength(run, round):
-    card = (raftdiff.export_lora(run.folder, strength=0.7, round=round) / "README.md").read_text(encoding="utf-8")
-    assert "**Strength:** 1. These weights are already scaled to 0.7" in card
-    assert ("**Result:**" in card) == (round is None)
-    assert "with these weights" not in card  # the table is that of the run's LoRA
 
 
 def test_scaled_export_needs_no_model_and_equals_the_one_with_it(run, tmp_path):

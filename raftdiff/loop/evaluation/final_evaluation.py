@@ -30,7 +30,7 @@ from raftdiff.stages.context import Context
 from raftdiff.stages.evaluate import evaluate
 from raftdiff.stages.generation import make_evaluation_jobs, run_jobs
 from raftdiff.stages.reward_values import compute_reward_values
-from raftdiff.storage.samples import SampleStore
+from raftdiff.storage.samples import SampleStore, open_evaluation_store
 from raftdiff.verdict.sequential import choose_next_look, list_full_size_looks, list_other_looks, needs_fresh_seeds
 
 from .interim import add_side_metrics_to_pair, evaluate_interim
@@ -116,6 +116,14 @@ class FinalEvaluation:
         """Return the folder of a part's samples. All strengths share those of the base model."""
         strength = 1.0 if of_base else self.strength
         return RunPaths(self.folder).final_part(part, strength, is_confirmation=self.is_confirmation)
+
+    def list_samples(self, part: FinalPart) -> tuple[list[Sample], list[Sample]]:
+        """List the stored samples of the base model and of the adapter, at the first guidance scale."""
+        folders = [self.get_folder(part, of_base=True), self.get_folder(part)]
+        if part == "held-out" and not folders[1].exists():  # `repeat_final_evaluation` has taken no fresh seeds
+            folders = [self.folder, self.folder]
+        base_store, store = (open_evaluation_store(folder, self._first_scale) for folder in folders)
+        return base_store.list_samples(0), store.list_samples(self.round)
 
     def take_remaining_looks(
         self,

@@ -154,7 +154,7 @@ def _export_adapter(run: Run, context: Context, result: Result, failed_stage: st
                 f"{format_mismatch_warning(result.lora_path, error.difference)}. After updating diffusers and peft, "
                 f"{run.resume_hint} writes it again from the checkpoints"
             )
-            meta["check"] = hide_local_paths(error.difference, run.config)
+            meta["mismatch"] = hide_local_paths(error.difference, run.config)
         hide_model_sources(staging)
         for file in staging.rglob("*.safetensors"):
             sort_header(file)

@@ -7,6 +7,7 @@ checkpoints keep their format, and `restore_learner` migrates their state whenev
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 from pathlib import Path
 
 from raftdiff.config.formats import MIN_RESUMABLE_FORMAT
@@ -21,6 +22,9 @@ from raftdiff.config.open_settings import is_open, reopen_settings
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ResumeError
 from raftdiff.core.layout import RunPaths
+from raftdiff.core.registry import parse_file_target
+from raftdiff.core.types import JsonObject
+from raftdiff.storage.manifests import read_meta
 
 logger = logging.getLogger(__name__)
 
@@ -77,3 +81,13 @@ def migrate_config(config: RunConfig) -> RunConfig:
 def is_recipe_setting(key: str) -> bool:
     """Return whether the migration of a run may change the setting with this dotted key."""
     return key in RECIPE_SETTINGS or key.startswith("algorithm.options")
+
+
+def read_lora_meta(lora: Path) -> JsonObject:
+    """Read the manifest entries of a run's LoRA. Up to 0.9.0, `mismatch` was called `check`."""
+    return {"mismatch" if key == "check" else key: value for key, value in read_meta(lora).items()}
+
+
+def has_private_entries(header: Mapping[str, str]) -> bool:
+    """Return whether a LoRA's header has the settings, as up to 0.8.0, or the path of an algorithm, as in 0.9.0."""
+    return "raftdiff.config" in header or parse_file_target(header.get("raftdiff.algorithm", "")) is not None

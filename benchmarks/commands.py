@@ -23,6 +23,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
+from urllib.parse import urlencode
 
 import httpx2
 import yaml
@@ -36,6 +37,8 @@ NUM_PROMPTS = {"small": 8, "large": 80}
 RUN = "runs/toy"
 PRINCIPLES = ["shapes/aesthetic", "shapes/overall"]
 APP_ACTIONS = "app actions"
+APP_MIXES = "app mixes"
+MIX_SIZES = (2, 6)  # LoRAs
 
 
 class Case(NamedTuple):
@@ -84,6 +87,13 @@ CASES = {
     "serve-reward": Case("serve-reward clip --option clip.model=shapes --port {port}"),
     "app": Case("app --port {port}"),
 }
+for size in MIX_SIZES:
+    runs, strengths = [RUN] * size, [0.5] * size
+    CASES[f"evaluate {size}"] = Case(f"evaluate {' '.join(runs)}", partial(raftdiff.evaluate_lora, runs))
+    CASES[f"export {size}"] = Case(
+        f"export {' '.join(runs)} --strength {' '.join(map(str, strengths))}",
+        partial(raftdiff.export_lora, runs, strength=strengths),
+    )
 
 
 def prepare(folder: Path, num_prompts: int) -> None:
@@ -200,18 +210,49 @@ def time_app_actions(num_prompts: int) -> dict[str, str]:
         return {f"app: {name}": time_call(action) for name, action in actions.items()}
 
 
+def time_app_mixes(num_prompts: int) -> dict[str, str]:
+    """Time a comparison of several LoRAs with their mix, and its download."""
+    from gradio_client import Client
+
+    from raftdiff.app.server import start
+    from raftdiff.app.state import AppConfig
+
+    names = [f"toy-{number}" for number in range(max(MIX_SIZES))]
+    for name in names:
+        shutil.copytree(RUN, f"runs/{name}")
+    prompts = Path("prompts.txt").read_text().splitlines()[: num_prompts // 8]
+    times = {}
+    with ExitStack() as stack:
+        _, url = start(AppConfig(), stack, log=lambda line: None)
+        client = Client(url, verbose=False, analytics_enabled=False)
+        stack.callback(client.close)
+        client.predict(api_name="/models")  # loads the model
+
+        def download(query: str) -> None:
+            response = httpx2.get(f"{url}mixes/download", params={"record": query}, timeout=None, trust_env=False)
+            response.raise_for_status()
+
+        for size in MIX_SIZES:
+            settings = {"prompts": prompts, "mix": dict.fromkeys(names[:size], 0.5), "steps": 4}
+            query = urlencode({"prompt": "a", "mix": [f"0.5:{name}" for name in names[:size]]}, doseq=True)
+            times[f"app: mix {size}"] = time_call(partial(client.predict, settings, api_name="/compare"))
+            times[f"app: download mix {size}"] = time_call(partial(download, query))
+    return times
+
+
 def main() -> None:
-    args = parse_args(__doc__, only=[*CASES, APP_ACTIONS], sizes=list(NUM_PROMPTS), ways=["command", "call"])
-    if unknown := set(args.only) - {*CASES, APP_ACTIONS}:
+    app_timers = {APP_ACTIONS: time_app_actions, APP_MIXES: time_app_mixes}
+    args = parse_args(__doc__, only=[*CASES, *app_timers], sizes=list(NUM_PROMPTS), ways=["command", "call"])
+    if unknown := set(args.only) - {*CASES, *app_timers}:
         raise SystemExit(f"--only: unknown {sorted(unknown)}; see --help")
     cells: dict[str, dict[str, str]] = {}
     for size in args.sizes:
         folder = Path(args.output, "commands", size).resolve()
         prepare(folder, NUM_PROMPTS[size])
         for name in args.only:
-            if name == APP_ACTIONS:
+            if name in app_timers:
                 with work_in_copy(folder):
-                    for action, seconds in time_app_actions(NUM_PROMPTS[size]).items():
+                    for action, seconds in app_timers[name](NUM_PROMPTS[size]).items():
                         cells.setdefault(action, {})[f"call, {size}"] = seconds
                 continue
             command, call = CASES[name]

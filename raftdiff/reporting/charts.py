@@ -150,7 +150,8 @@ def _scale_intervals(
     intervals = [
         each if math.isfinite(each.low) else replace(each, low=each.mean, high=each.mean) for each in intervals
     ]
-    ticks, decimals = _choose_ticks(min(each.low for each in intervals), max(each.high for each in intervals))
+    low, high = min(each.low for each in intervals), max(each.high for each in intervals)
+    ticks, decimals = _choose_ticks(low, high, num_steps=7)
     axis = _Axis(low=ticks[0], high=ticks[-1], start=start, end=end)
     scaled = [
         replace(each, mean=axis.scale(each.mean), low=axis.scale(each.low), high=axis.scale(each.high))
@@ -199,13 +200,13 @@ def _format_count(count: float) -> str:
     return f"{count:g}"
 
 
-def _choose_ticks(low: float, high: float) -> tuple[list[float], int]:
-    """Choose about four round numbers that span `low` to `high`, and the number of decimals they need."""
+def _choose_ticks(low: float, high: float, num_steps: int = 3) -> tuple[list[float], int]:
+    """Choose about `num_steps` + 1 round numbers that span `low` to `high`, and the number of decimals they need."""
     if high - low <= 1e-9 * max(abs(low), abs(high), 1e-9):
         margin = max(0.5, 0.01 * abs(high))  # a fixed one would be lost in the rounding of a huge value
         low -= margin
         high += margin
-    min_step = (high - low) / 3
+    min_step = (high - low) / num_steps
     magnitude = 10.0 ** math.floor(math.log10(min_step))
     step = magnitude * next(factor for factor in (1, 2, 5, 10) if factor * magnitude >= min_step * 0.999)
     # The offsets of 1e-9 keep rounding errors from adding a tick or a decimal.

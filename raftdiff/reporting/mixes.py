@@ -131,7 +131,7 @@ def write_mix_report(
 ) -> None:
     """Write the report atomically. `samples` are those of the base model and of each mix."""
     labels = [
-        f"{number}: "
+        f"Mix {number}: "
         + " + ".join(f"{value:g} {name}" for value, name in zip(mix, comparison.names, strict=True) if value)
         for number, mix in enumerate(comparison.results, start=1)
     ]

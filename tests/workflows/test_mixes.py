@@ -13,6 +13,7 @@ import torch
 from diffusers import DiffusionPipeline, StableDiffusionPipeline
 from diffusers.utils import convert_state_dict_to_diffusers
 from safetensors.torch import load_file, save_file
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import raftdiff
 from raftdiff.app.downloads import send_mix
@@ -188,3 +189,22 @@ def test_app_sends_the_mix_of_an_image(files, base, tmp_path):
         expected = sum(part[layer].update.to_dense() for part in parts if layer in part)
         torch.testing.assert_close(change.update.to_dense(), expected, atol=1e-3, rtol=0)
     assert send_mix(workspace, tmp_path, "prompt=a&mix=1:ink").status_code == 404
+
+
+def test_mix_of_language_model_adapters_loads_with_peft():
+    path = raftdiff.model_path("shapes", "text")
+    tokens = torch.tensor([[1, 5, 9, 4]])
+    model: Any = AutoModelForCausalLM.from_pretrained(path)
+    expected = {name: weight.clone() for name, weight in model.state_dict().items()}
+    for name, rank, targets, strength in (("one", 2, ["q_proj", "v_proj"], 0.7), ("two", 3, ["v_proj"], -0.4)):
+        config = peft.LoraConfig(r=rank, target_modules=targets, init_lora_weights=False)
+        adapted = peft.get_peft_model(AutoModelForCausalLM.from_pretrained(path), config)
+        adapted.save_pretrained(name)
+        for key, weight in adapted.merge_and_unload().state_dict().items():
+            expected[key] += strength * (weight - model.state_dict()[key])
+
+    loaded = (model, AutoTokenizer.from_pretrained(path))
+    folder = raftdiff.export_lora(["one", "two"], strength=STRENGTHS, pipeline=loaded)
+    mixed = peft.PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(path), folder)
+    model.load_state_dict(expected)
+    torch.testing.assert_close(mixed(tokens).logits, model(tokens).logits, atol=1e-3, rtol=1e-3)

@@ -46,7 +46,6 @@ PARSED_ALONE = {
     r"examples/(my_reward|my_algorithm)\.py": "it takes minutes, and tests/project/test_examples.py runs its parts",
     r"examples/minimal_raft\.py": "tests/project/test_examples.py runs it",
     r"examples/(align_any_pipeline\.py|positive-reviews\.yaml)|--push-to-hub": "it needs the hub",
-    r"(color|pleasing)\.yaml|runs/color\b": "it takes minutes, and tests/workflows/test_mixes.py covers it",
     r"demo photos": "`make test-hub` runs it in small",
     r"--reward reference-similarity": "it needs the hub, and `make test-hub` covers it",
     r"plan --preset \S+ --probe|evaluate --model stabilityai/": "it downloads a large model, and needs a GPU",

@@ -79,7 +79,7 @@ class LoraEvaluation:
 
 
 @overload
-def evaluate_lora(lora: list[Any], **options: Any) -> MixComparison: ...  # type: ignore[overload-overlap]
+def evaluate_lora(lora: list[Any], **options: Any) -> MixComparison: ...
 @overload
 def evaluate_lora(lora: object, *, strength: Sequence[float], **options: Any) -> StrengthComparison: ...
 @overload

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import compress
+from itertools import chain, compress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -250,7 +250,7 @@ def _load_policy(
             updates = read_lokr(files[0], pipeline, 1.0)
         else:
             parts = [read_lora(file, pipeline) for file in files]
-        components = {name.split(".")[0] for weights in (*parts, updates) for name in weights}
+        components = {name.split(".")[0] for name in chain(updates, *parts)}
         adapted = [getattr(pipeline, component) for component in components]
         if config.model.modality == "text":
             for file in reversed(files):  # so that the first template stays

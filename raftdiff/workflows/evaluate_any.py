@@ -146,7 +146,7 @@ def load_any_lora(
 
         yield LoadedLora(
             name=name_mix(loras),
-            subject=str(lora.file or "the LoRA that was loaded into it"),
+            subject=lora.describe(),
             strength_note=describe_strengths(loras),
             parts=[each.identify() for each in loras if each.file],
             runs=[each.run.config.paths for each in loras if each.run],

@@ -18,6 +18,7 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Modality
 from raftdiff.pipelines.lora.files import find_lora_file, name_lora
 from raftdiff.reporting.evidence import Part
+from raftdiff.storage.manifests import read_meta
 from raftdiff.verdict.mixes import Mix
 
 from .evidence import identify_file, identify_round
@@ -61,6 +62,12 @@ class LoraSource:
         if self.run and (lora := self.run_lora):
             return identify_round(self.run.config, lora)
         return identify_file(self.weights_file, self.name)
+
+    def describe(self) -> str:
+        """Say what it is. The app shows this for a run, and so it has no path then."""
+        if lora := self.run_lora:
+            return f"round {read_meta(lora)['round']}"
+        return self.name if self.run else str(self.file or "the LoRA that was loaded into it")
 
     def describe_strength(self) -> str:
         """Say what strength 1 is."""

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import hashlib
 import json
+import sqlite3
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Literal
 
 from raftdiff.config.loading import validate_settings
 from raftdiff.config.schema import ModelConfig
-from raftdiff.core.errors import ConfigError
+from raftdiff.core.errors import ConfigError, RaftdiffError
+from raftdiff.core.types import Sample
 from raftdiff.reporting.images import view_sample
 from raftdiff.storage.database import Database
 
@@ -77,21 +81,32 @@ class Gallery:
     def __init__(self, path: Path):
         self._database = Database(path, SCHEMA, "images", migrations=MIGRATIONS)
 
-    def add(self, images: Iterable[tuple[ImageRecord, GeneratedImage]]) -> list[GalleryImage]:
-        """Store images, and delete the oldest beyond `MAX_IMAGES`. One that is already stored moves to the front."""
+    def add(
+        self, images: Iterable[tuple[ImageRecord, GeneratedImage]], default_guidance: float | None = None
+    ) -> list[GalleryImage]:
+        """Store images, and delete the oldest beyond `MAX_IMAGES`.
+
+        An image is its record, because the pixels vary with the batch and the device. One that is already stored keeps
+        its pixels and its star, moves to the front, and is no longer deleted.
+
+        Args:
+            images: each image with its record.
+            default_guidance: the guidance scale of their model for records that have none.
+        """
         added = []
         with self._database.transaction() as connection:
             for record, image in images:
                 sample = image.sample
-                png = image.png
                 query = record.to_query()
-                image_id = hashlib.sha256(query.encode() + png).hexdigest()[:16]
+                stored_id = _find_image(connection, record, sample, default_guidance)
+                image_id = stored_id or hashlib.sha256(query.encode()).hexdigest()[:16]
                 description = (sample.prompt.text, sample.seed, record.label, query, json.dumps(dict(image.scores)))
                 connection.execute(
                     "INSERT INTO images VALUES (?, ?, 0, ?, ?, ?, ?, ?, ?, ?) "
                     "ON CONFLICT (id) DO UPDATE SET drawn_at = excluded.drawn_at, scores = excluded.scores",
-                    (image_id, time.time(), *description, view_sample(sample).data_url, png),
+                    (image_id, time.time(), *description, view_sample(sample).data_url, image.png),
                 )
+                connection.execute("DELETE FROM deleted WHERE id = ?", (image_id,))
                 row = connection.execute(f"SELECT {COLUMNS} FROM images WHERE id = ?", (image_id,)).fetchone()
                 added.append(_parse_row(row))
             connection.execute(
@@ -127,6 +142,12 @@ class Gallery:
         with self._database.transaction() as connection:
             connection.execute("UPDATE images SET favorite = ? WHERE id = ?", (favorite, image_id))
 
+    def has_star(self, image_id: str) -> bool:
+        """Return whether an image is a favorite that is not deleted."""
+        with self._database.transaction() as connection:
+            query = f"SELECT 1 FROM images WHERE id = ? AND {CONDITIONS['favorites']}"
+            return connection.execute(query, (image_id,)).fetchone() is not None
+
     def delete(self, image_id: str) -> None:
         """Move an image to the deleted ones, from where `restore` brings it back for `RESTORE_DAYS`."""
         with self._database.transaction() as connection:
@@ -154,6 +175,26 @@ class Gallery:
         with self._database.transaction() as connection:
             row = connection.execute("SELECT model FROM links WHERE hash = ?", (_hash_link(record),)).fetchone()
         return validate_settings(ModelConfig, json.loads(row[0]), where="the model of this link") if row else None
+
+
+def _find_image(
+    connection: sqlite3.Connection, record: ImageRecord, sample: Sample, default_guidance: float | None
+) -> str | None:
+    """Return the id of the image with a record. Earlier versions may have stored several: a favorite comes first."""
+    rows = connection.execute(
+        f"SELECT id, query FROM images WHERE prompt = ? AND seed = ? ORDER BY {IS_DELETED}, favorite DESC",
+        (sample.prompt.text, sample.seed),
+    ).fetchall()
+    identity = record.identify(default_guidance)
+    return next((image_id for image_id, query in rows if _identify(query, default_guidance) == identity), None)
+
+
+@lru_cache(maxsize=MAX_IMAGES)
+def _identify(query: str, default_guidance: float | None) -> Hashable:
+    with suppress(RaftdiffError):  # an earlier version has stored a record that it could not open
+        record = ImageRecord.from_query(query)
+        return record and record.identify(default_guidance)
+    return None
 
 
 def _hash_link(record: ImageRecord) -> str:

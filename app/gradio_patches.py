@@ -13,14 +13,14 @@ from gradio.blocks import Block
 from gradio.routes import App
 from gradio.state_holder import SessionState
 from starlette.requests import Request
-from starlette.responses import PlainTextResponse, Response
+from starlette.responses import PlainTextResponse, RedirectResponse, Response
 
 from raftdiff.app.tabs.widgets import Value
 from raftdiff.core.errors import ConfigError, RaftdiffError
 from raftdiff.data.rows import is_valid_text
 
 from .messages import format_error
-from .security import SecurityMiddleware
+from .security import SIGN_OUT, SecurityMiddleware
 
 
 class Page(gr.Blocks):
@@ -84,11 +84,25 @@ def add_download_route(app: App, path: str, endpoint: Callable[..., Response]) -
     """Serve a path to clients that have Gradio's login cookie, or to all if the app has no login."""
 
     def check_login(request: Request) -> None:
-        tokens = [request.cookies.get(f"{name}-{app.cookie_id}") for name in ("access-token", "access-token-unsecure")]
-        if app.auth is not None and not any(token in app.tokens for token in tokens):
+        if app.auth is not None and not any(token in app.tokens for token in _list_tokens(app, request)):
             raise HTTPException(401, "log in first")
 
     app.add_api_route(path, endpoint, dependencies=[Depends(check_login)])
+
+
+def add_sign_out_route(app: App) -> None:
+    """End the login of one browser. Gradio's route ends those of all, or over plain HTTP leaves the token valid."""
+
+    def sign_out(request: Request) -> Response:
+        for token in _list_tokens(app, request):
+            app.tokens.pop(token, None)
+        return RedirectResponse("./", 302)  # relative, because a proxy may serve the page under a prefix
+
+    app.add_api_route(SIGN_OUT, sign_out)
+
+
+def _list_tokens(app: App, request: Request) -> list[str]:
+    return [request.cookies.get(f"{name}-{app.cookie_id}", "") for name in ("access-token", "access-token-unsecure")]
 
 
 def harden_routes(app: FastAPI) -> None:

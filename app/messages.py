@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from raftdiff.app.training.form import SETTINGS
@@ -35,7 +35,8 @@ REMEDIES = {  # by the type of a validation error, with the values of its contex
     "less_than": "enter a number below {lt}",
     "less_than_equal": "enter a number of {le} or less",
     **dict.fromkeys(("int_parsing", "int_type", "int_from_float"), "enter a whole number"),
-    **dict.fromkeys(("float_parsing", "float_type", "finite_number"), "enter a number"),
+    "float_parsing": "enter a number, with a point before any decimals",
+    **dict.fromkeys(("float_type", "finite_number"), "enter a number"),
     "string_type": "enter a text",
     "missing": "enter a value",
     "value_error": "{error}",
@@ -44,6 +45,9 @@ REMEDIES = {  # by the type of a validation error, with the values of its contex
 FOLDERS = re.compile(
     r"""(?<![^\s'"`(=\[])(?:[A-Za-z]:|~)?[/\\][^\s/\\]++[/\\](?:[^\s/\\:;,]++(?: [^\s/\\:;,]++)?[/\\])*"""
 )
+APP_FOLDERS = re.compile(r"""[^\s'"`(=\[]*\.(?:training|examples|loras)[/\\][^\s/\\]+[/\\]""")  # also if relative
+# The manual is neither installed with the package nor online, so a page cannot link to it.
+MANUAL = re.compile(r" See docs/[\w#.-]+\.| \(docs/[\w#.-]+\)|; docs/[\w#.-]+ [^.;]*")
 SETTING = re.compile(r"`([\w.]+): ([^`]+)`")  # as `format_settings` writes it
 DOTTED_KEY = re.compile(r"(?<![\w`.-])(`?)([a-z_]+(?:\.[a-z_]+)+)\b\1")
 RESUME = re.compile(r"`raftdiff resume [^`]*`")
@@ -54,20 +58,21 @@ COMMANDS = {  # the controls that do the same
     re.compile(r"`raftdiff app`"): "this app",
 }
 WHERE_TO_SET = "The fields are under New LoRA, in “Algorithm and other settings”."
+RESUME_FIRST = "The run has not finished, so this may still change: click “Resume”."
 VOTE_AGAIN = "Try a lower strength or another round, or click “Keep improving” to vote on more pairs and train again."
 
 
 def hide_paths(text: str) -> str:
-    """Shorten each absolute path in a text to its last name.
+    """Shorten each absolute path in a text, and each in the app's own folders, to its last name.
 
     >>> hide_paths("cannot read /home/me/my runs/dog/config.yaml: see https://example.org/a/b")
     'cannot read config.yaml: see https://example.org/a/b'
     """
-    return FOLDERS.sub("", text)
+    return APP_FOLDERS.sub("", FOLDERS.sub("", text))
 
 
 def reword(text: str) -> str:
-    """Replace the settings in a message by the labels of their fields, and hide its paths.
+    """Replace the settings in a message by the labels of their fields, and hide its paths and those of the manual.
 
     >>> reword("raise training.epochs, or start a new run with `seed: 1`")
     'raise “Epochs per round”, or start a new run with “Seed” set to 1'
@@ -77,12 +82,22 @@ def reword(text: str) -> str:
         key, value = match.groups()
         return f"“{LABELS[key]}” set to {value}" if key in LABELS else match[0]
 
-    text = SETTING.sub(name_setting, text)
+    text = SETTING.sub(name_setting, MANUAL.sub("", text))
     return hide_paths(DOTTED_KEY.sub(lambda match: f"“{LABELS[match[2]]}”" if match[2] in LABELS else match[0], text))
 
 
-def reword_advice(advice: str, *, is_from_votes: bool) -> str:
-    """Turn the advice of a verdict into steps on the page. A run on votes has no form for its settings."""
+def reword_advice(advice: str, *, is_from_votes: bool, buttons: Collection[str]) -> str:
+    """Turn the advice of a verdict into steps on the page.
+
+    Args:
+        advice: the advice for the terminal.
+        is_from_votes: whether the run is on votes, which have no form for its settings.
+        buttons: the ids of the buttons that the page has for the run.
+    """
+    if advice and "resume" in buttons:
+        return RESUME_FIRST
+    if "improve" not in buttons:  # the run is active, or only the terminal can train it
+        return "" if "stop" in buttons else hide_paths(MANUAL.sub("", advice))
     if is_from_votes and (SETTING.search(advice) or RESUME.search(advice)):
         return VOTE_AGAIN
     for command, control in COMMANDS.items():

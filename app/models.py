@@ -20,6 +20,7 @@ from PIL import Image
 from raftdiff.assembly.triggers import combine_triggers, read_base_triggers, read_lora_triggers
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError, WeightsError
+from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.triggers import add_trigger, remove_triggers
@@ -279,6 +280,11 @@ class ModelManager:
         base_differs(self.denoiser, lora.path)  # raises if the file is unreadable
         self.loras[lora.name] = lora
 
+    def check_lora(self, file: Path) -> None:
+        """Raise WeightsError if a file is no LoRA or LoKr for this model."""
+        read = read_lokr if is_lokr(file) else read_lora
+        read(file, self.pipeline)
+
     def get_round_lora(self, name: str, round: int) -> str:
         """Look up the LoRA of another round of the run that trained a LoRA.
 
@@ -293,6 +299,8 @@ class ModelManager:
             RaftdiffError: the LoRA belongs to no run, or the run has no LoRA of this round.
         """
         run_folder = find_enclosing_run(self.loras[name].path)
+        if not RunPaths(run_folder).is_run:
+            raise ConfigError(f"{name} is a single file, so it has no training rounds; choose another setting or LoRA")
         path = SavedRun(config=resolve_run_config(run_folder), round=round).find_lora()
         round_name = f"{name} round {round}"
         self._round_loras[round_name] = LoraFile(name=round_name, path=path)

@@ -79,7 +79,7 @@ def _find_lora(workspace: Workspace, name: str, origin: LoraOrigin | None) -> st
         if name in models.loras and is_same(models.loras[name].path):
             return name
     if origin and (upload := workspace.uploads.find(origin.hash)):
-        return workspace.add_upload(upload)
+        return models.find_lora_name(upload) or workspace.add_upload(upload)
     run_name, round = (origin.run, origin.round) if origin else _split_round_name(name)
     with suppress(RaftdiffError):  # the run or its round is gone
         run = _open_run(workspace, run_name) if run_name else None

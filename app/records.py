@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
+from dataclasses import replace
 from typing import Annotated
 from urllib.parse import parse_qs, urlencode
 
@@ -10,13 +11,12 @@ from pydantic import Field, field_validator
 
 from raftdiff.config.loading import validate_settings
 from raftdiff.config.schema import BaseConfig
-from raftdiff.core.errors import ConfigError
 from raftdiff.core.fields import PositiveInt
 
 from .grid import AXES, NONE
 from .settings import MIX, ComparisonSettings, escape_prompt
 
-MAX_QUERY_LENGTH = 8_000  # characters
+MAX_QUERY_LENGTH = 2_000  # characters; servers and proxies reject long URLs
 QUERY_KEYS = {"prompts": "prompt", "seeds": "seed", "loras": "lora"}  # a URL repeats the key for each item
 
 
@@ -61,6 +61,18 @@ class ImageRecord(BaseConfig):
         }
         origins = {lora: origin for lora, origin in self.origins.items() if lora in names}
         return self.model_copy(update={"settings": settings.model_copy(update=changes), "origins": origins})
+
+    def identify(self, default_guidance: float | None = None) -> Hashable:
+        """For the record of one image: return a value that is equal for all records of that image.
+
+        It has the weights of the LoRAs instead of their names, and the prompt as the model gets it.
+        """
+        settings = self.settings
+        variant = settings.variants[-1]
+        hashes = {name: origin.hash for name, origin in self.origins.items()}
+        weights = tuple(sorted((hashes.get(name, name), strength) for name, strength in variant.weights))
+        sampling = replace(settings.image_settings, guidance=settings.guidance or default_guidance)
+        return self.model, variant.name == MIX, weights, settings.plain_prompts[0], settings.seeds[0], sampling
 
     def rename_loras(self, names: Mapping[str, str]) -> ImageRecord:
         """Return the record with other names for its LoRAs. `names` has all of them."""
@@ -111,15 +123,18 @@ class ImageRecord(BaseConfig):
         params["axis"] = self.axes
         return urlencode(params, doseq=True)
 
+    def to_link(self) -> str:
+        """Return the relative URL of the record. A long one is in the fragment, from which app.js reads it."""
+        query = self.to_query()
+        return f"?{query}" if len(query) <= MAX_QUERY_LENGTH else f"?tab=compare#{query}"
+
     @staticmethod
     def from_query(query: str) -> ImageRecord | None:
         """Parse the result of `to_query`, ignoring unknown parameters. Returns None if it has no `prompt`.
 
         Raises:
-            ConfigError: the query is too long, or a setting is invalid.
+            ConfigError: a setting is invalid.
         """
-        if len(query) > MAX_QUERY_LENGTH:
-            raise ConfigError(f"the link is too long (at most {MAX_QUERY_LENGTH} characters); use fewer prompts")
         with_blanks = parse_qs(query, keep_blank_values=True)
         if "prompt" not in with_blanks:
             return None

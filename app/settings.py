@@ -20,13 +20,14 @@ from .runs import get_by_name
 
 MIX = "mix"
 MAX_IMAGES = 256  # generated for one comparison, including the candidates of best-of-N
+MAX_PROMPT_LENGTH = 1_000  # characters
 MAX_STEPS = 150
 MAX_GUIDANCE = 50.0
 MAX_SIDE = 2048  # pixels
 MAX_SEED = 2**53 - 1  # integers that are exact in JSON and JavaScript
 MAX_RANGE_LENGTH = 100  # integers in a range such as 0-3
 
-Text = Annotated[str, Field(max_length=1_000)]
+Text = Annotated[str, Field(max_length=MAX_PROMPT_LENGTH)]
 Seed = Annotated[int, Field(ge=0, le=MAX_SEED)]
 Weight = Annotated[float, Field(ge=-2, le=2)]
 Size = Annotated[int, Field(ge=8, le=MAX_SIDE)]
@@ -122,6 +123,13 @@ class ComparisonSettings(BaseConfig):
         if self.best_of > 1 and self.rank_by not in models.reward_names:
             loaded = ", ".join(models.reward_names) or "none"
             raise ConfigError(f"best-of-{self.best_of} sampling needs a reward to rank by (loaded: {loaded})")
+
+    def check_final_prompts(self, models: ModelManager) -> None:
+        """Raise ConfigError if a prompt becomes too long for the record of an image, which includes the triggers."""
+        for text in self.plain_prompts:
+            excess = len(escape_prompt(self.apply_triggers(text, models, self.lora_names))) - MAX_PROMPT_LENGTH
+            if excess > 0:
+                raise ConfigError(f"Prompts: with its triggers, one is too long; shorten it by {excess} characters")
 
 
 def escape_prompt(text: str) -> str:

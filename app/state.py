@@ -49,7 +49,7 @@ class AppConfig:
     rewards: Sequence[RewardConfig] = ()
     """If empty, the rewards of these runs."""
     prompts: str | None = None
-    """The arena's prompt source (see `load_prompts`). Defaults to the runs' held-out prompts or `DEFAULT_PROMPTS`."""
+    """The arena's prompt source (see `load_prompts`). Defaults to that of the runs of `loras`, or of the preset."""
     host: str = "127.0.0.1"
     port: int | None = None
     """Defaults to the first free port from 7860."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import unicodedata
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import count
@@ -15,12 +16,15 @@ from raftdiff.app.arena.votes import VoteStore
 from raftdiff.app.training.form import make_run_name
 from raftdiff.app.training.templates import ConfigTemplates, get_goal
 from raftdiff.app.training.votes import make_vote_run
-from raftdiff.config.schema import ModelConfig
+from raftdiff.assembly.prompts import inspect_pipeline, load_model_prompts
+from raftdiff.config.loading import validate_settings
+from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.layout import RunPaths
 
-from .models import BASE, ModelManager
+from .models import BASE, ImageSettings, ModelManager
 from .runs import RunFolder
+from .settings import get_image_settings
 from .state import is_same_model, is_same_path
 from .workspace import Workspace
 
@@ -48,16 +52,24 @@ class Voting:
         candidates = (name if number == 1 else f"{name}-{number}" for number in count(1))
         return next(candidate for candidate in candidates if candidate not in taken)
 
-    def start(self, name: str, prompts: Sequence[str]) -> Project:
-        """Start a project on the selected model. Without prompts, it gets those of the model.
+    def start(self, name: str, template: RunConfig, prompts: Sequence[str], settings: ImageSettings) -> Project:
+        """Start a project on the selected model, which takes nothing from other runs.
+
+        Args:
+            name: its name.
+            template: has the prompts to use if neither `prompts` nor the app's options have any.
+            prompts: the prompts that were typed.
+            settings: the sampling settings of its images.
 
         Raises:
             ConfigError: another project has this name.
         """
-        if any(make_run_name(project.name) == make_run_name(name) for project in self.projects.all()):
+        if any(_normalize_name(project.name) == _normalize_name(name) for project in self.projects.all()):
             raise ConfigError(f"There is already a project named “{name}”. Continue it under Vote, or rename this one.")
         model = self.workspace.model
-        return self.projects.create(name, model.path, ProjectSetup(model=model, prompts=tuple(prompts)))
+        prompts = tuple(prompts) or self._load_template_prompts(template)
+        setup = ProjectSetup(model=model, prompts=prompts, settings=settings, ranks_loras=False)
+        return self.projects.create(name, model.path, setup)
 
     def continue_from(self, run: RunFolder) -> Project:
         """Let further votes be on the LoRA of a run, and return its project. A run from elsewhere gets a new one."""
@@ -66,7 +78,8 @@ class Voting:
         project = next((project for project in projects if run.name in project.runs), None)
         project = project or next((project for project in projects if project.setup is None), None)
         if project is None:
-            setup = ProjectSetup(model=self.workspace.model, prompts=_list_prompts(run))
+            settings = get_image_settings(run.config)
+            setup = ProjectSetup(model=self.workspace.model, prompts=_list_prompts(run), settings=settings)
             return self.projects.create(run.name, setup.model.path, setup, [run.name])
         project = replace(project, runs=[*(name for name in project.runs if name != run.name), run.name])
         self.projects.save(project)
@@ -118,6 +131,7 @@ class Voting:
                     project.setup.settings,
                     current_model=current,
                     predecessor=predecessor,
+                    ranks_loras=project.setup.ranks_loras,
                 )
             return arena
 
@@ -147,15 +161,14 @@ class Voting:
 
     def _complete(self, project: Project) -> Project:
         """Fill in what a project has left to the loaded model. One without a setup adopts the earlier runs on votes."""
-        workspace = self.workspace
-        if project.setup and project.setup.settings:
+        setup = project.setup or ProjectSetup(model=self.workspace.model)
+        if setup.prompts and setup.settings:
             return project
-        prompts = self._choose_prompts(project)
+        changes = {"prompts": self._choose_prompts(project), "settings": self._choose_settings(project)}
         if project.setup is None and (runs := self._list_unowned_runs(project)):
             names = [run.name for run in reversed(runs) if run.name not in project.runs]
             project = replace(project, name=re.sub(r"-\d+$", "", runs[0].name), runs=[*names, *project.runs])
-        setup = ProjectSetup(model=workspace.model, prompts=prompts, settings=workspace.defaults.image_settings)
-        return replace(project, setup=setup)
+        return replace(project, setup=setup.model_copy(update=changes))
 
     def _list_unowned_runs(self, project: Project) -> list[RunFolder]:
         """List the finished runs on votes that belong to no other project, the newest first."""
@@ -163,13 +176,37 @@ class Voting:
         runs = self.workspace.list_finished_runs()
         return [run for run in runs if get_goal(run.config) == "votes" and run.name not in owned]
 
+    def _load_template_prompts(self, template: RunConfig) -> tuple[str, ...]:
+        """Return the prompts of a template, or none if `--prompts` replaces them or the model takes more than texts."""
+        signature = inspect_pipeline(template.model, None)
+        takes_other_inputs = signature and (signature.conditioning != "text" or signature.required_images)
+        if self.workspace.config.prompts or takes_other_inputs:
+            return ()
+        prompts = load_model_prompts(template.prompts.source, template.model)
+        return () if any(prompt.input_images for prompt in prompts) else tuple(prompt.text for prompt in prompts)
+
+    def _choose_settings(self, project: Project) -> ImageSettings:
+        """Return the settings of a project, or else those of its votes, of the runs of `--lora`, or of the preset."""
+        if project.setup and project.setup.settings:
+            return project.setup.settings
+        if stored := self.get_votes(project).find_settings():
+            return validate_settings(ImageSettings, stored, where=project.name)
+        if self.workspace.has_named_loras:
+            return self.workspace.defaults.image_settings
+        return get_image_settings(self.templates.find_for_model("votes", self.workspace.model))
+
     def _choose_prompts(self, project: Project) -> tuple[str, ...]:
         """Return the prompts of a project. Without a setup, those of its votes and runs show whether any were typed."""
-        defaults = tuple(self.workspace.prompts)
+        if project.setup and project.setup.prompts:
+            return project.setup.prompts
+        workspace = self.workspace
+        template = self.templates.find_for_model("votes", workspace.model)
+        of_template = () if workspace.has_named_loras else self._load_template_prompts(template)
+        defaults = of_template or tuple(workspace.prompts)
         if project.setup:
-            return project.setup.prompts or defaults
+            return defaults
         used = [vote.prompt for vote in self.get_votes(project).all()]
-        if not self.workspace.config.prompts:
+        if not workspace.config.prompts:
             used += [text for run in self._list_unowned_runs(project)[:1] for text in _list_prompts(run)]
         is_default = all(text.endswith(defaults) for text in used)  # a trigger may stand in front
         return defaults if is_default else tuple(dict.fromkeys(used))
@@ -185,6 +222,11 @@ class Voting:
         if init_from:  # a LoRA, or a run folder
             predecessor = models.find_lora_name(init_from) or models.find_lora_name(RunPaths(Path(init_from)).lora)
         return models.find_lora_name(run.paths.lora) or BASE, predecessor or BASE
+
+
+def _normalize_name(name: str) -> str:
+    """Return a name without the differences that a page does not show."""
+    return " ".join(unicodedata.normalize("NFC", name).split())
 
 
 def _list_prompts(run: RunFolder) -> tuple[str, ...]:

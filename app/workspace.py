@@ -51,7 +51,7 @@ class Workspace:
         self.lock = RLock()
         """Hold it to keep other requests from changing the model."""
         self._template: RunConfig | None = None  # has the selected model, unless that is the one of `config`
-        self._added_loras: list[LoraFile] = []
+        self._added_loras: dict[LoraFile, LoraFile] = {}  # rounds and uploads, and the same with unique names
         self.has_chosen_model = bool(config.base or config.loras)
         self.arenas: dict[str, Arena] = {}
         """By the id of their project. They hold the model, so `unload` drops them."""
@@ -62,6 +62,11 @@ class Workspace:
         else:
             self._models = self._load_models()
         self._first_model = self.model
+
+    @property
+    def has_named_loras(self) -> bool:
+        """Whether the prompts and default settings are those of the runs that `--lora` names."""
+        return bool(self.config.loras) and self._template is None
 
     def list_run_names(self) -> list[str]:
         """List the active runs, then the others from the newest, then those that ended without a folder."""
@@ -78,7 +83,7 @@ class Workspace:
             self.unload()
             self.model = saved.config.model
             self._template = None if is_same_model(self.model, self._first_model) else saved.config
-            self._added_loras = []
+            self._added_loras = {}
             self.has_chosen_model = True
 
     def load(self) -> ModelManager:
@@ -91,7 +96,7 @@ class Workspace:
             return self._models or self.refresh()
 
     def refresh(self) -> ModelManager:
-        """Like `load`, but also add the LoRAs of runs that have finished since."""
+        """Like `load`, but also add the uploaded LoRAs, and those of runs that have finished since."""
         with self.lock:
             if self._models is None:
                 if self._is_gpu_reserved():
@@ -104,6 +109,9 @@ class Workspace:
                 if not models.find_lora_name(run.paths.lora):
                     with suppress(WeightsError):  # one corrupt file must not hide the others
                         models.add_lora(deduplicate_name(LoraFile(name=run.name, path=run.paths.lora), models.loras))
+            for upload in self.uploads.list_loras(self.model.path):
+                with suppress(WeightsError):
+                    self._add_lora(upload)
             return models
 
     def list_finished_runs(self) -> list[RunFolder]:
@@ -133,27 +141,28 @@ class Workspace:
         return len(devices) >= len(self.queue.devices) or self.queue.devices[-1] in devices
 
     def add_upload(self, path: Path) -> str:
-        """Keep a LoRA file, register it for the selected model, and return its name. See `ModelManager.add_lora`."""
-        kept = self.uploads.keep(path, self.load().hash_lora(path))
-        return self._add_lora(LoraFile(name=kept.stem, path=kept))
+        """Keep a LoRA file for the selected model, and return its name. Raises WeightsError if it does not fit."""
+        with self.lock:
+            models = self.load()
+            models.check_lora(path)
+            return self._add_lora(self.uploads.keep(path, models.hash_lora(path), self.model.path))
 
     def add_round(self, run: RunFolder, round: int) -> str:
         """Register the LoRA of a round for the selected model, and return its name. See `RunFolder.find_round_lora`."""
         name, path = run.find_round_lora(round)
-        return self._add_lora(LoraFile(name=name, path=path))
+        return self.load().find_lora_name(path) or self._add_lora(LoraFile(name=name, path=path))
 
     def _add_lora(self, file: LoraFile) -> str:
         models = self.load()
-        if name := models.find_lora_name(file.path):
-            return name
-        lora = deduplicate_name(file, models.loras)
-        models.add_lora(lora)
-        self._added_loras.append(lora)
-        return lora.name
+        if file not in self._added_loras:
+            lora = deduplicate_name(file, models.loras)
+            models.add_lora(lora)
+            self._added_loras[file] = lora
+        return self._added_loras[file].name
 
     def _load_models(self) -> ModelManager:
         state = load_app_state(self.config, self.runs, self.device, self._template)
-        loras = [*state.loras, *self._added_loras]
+        loras = [*state.loras, *self._added_loras.values()]
         models = ModelManager(
             state.model,
             loras,

@@ -43,6 +43,7 @@ class Arena:
         settings: the sampling settings of all images.
         current_model: the name of the model whose images are voted on. A LoRA begins with a blind test.
         predecessor: the name of the model from which that LoRA was trained.
+        ranks_loras: whether some pairs compare any LoRAs of `models`, while `current_model` is the base model.
     """
 
     def __init__(
@@ -54,10 +55,12 @@ class Arena:
         *,
         current_model: str = BASE,
         predecessor: str = BASE,
+        ranks_loras: bool = True,
     ):
         self.models = models
         self.votes = votes
         self.settings = settings
+        self.ranks_loras = ranks_loras
         variants = {variant.name: variant for variant in models.variants()}
         self.current_model = variants[current_model]
         self.predecessor = variants[predecessor]
@@ -103,12 +106,12 @@ class Arena:
         return estimate_missing_votes(tally, num_prompts) if tally.outcome == "open" else None
 
     def list_new_votes(self) -> list[Vote]:
-        """Return the votes with a winner that `current_model` has not learned: for a LoRA, those on its own images."""
-        votes = [vote for vote in self.votes.all() if vote.has_winner]
-        if self.current_model.name == BASE:
-            return votes
-        current = self.models.compute_id(self.current_model)
-        return [vote for vote in votes if current in (vote.left, vote.right)]
+        """Return the votes with a winner that `current_model` has not learned."""
+        return [vote for vote in self.votes.all() if vote.has_winner and self.is_new(vote)]
+
+    def is_new(self, vote: Vote) -> bool:
+        """Return whether a vote is from after the training of `current_model`: for a LoRA, on one of its images."""
+        return self.current_model.name == BASE or self.models.compute_id(self.current_model) in (vote.left, vote.right)
 
     def compare_with_predecessor(self) -> Tally:
         """Count and test the votes between `current_model`, which must be a LoRA, and its predecessor."""
@@ -119,18 +122,19 @@ class Arena:
             votes = [replace(vote, prompt=vote.token) for vote in votes]
         return tally_votes(votes, current)
 
-    def next_pair(self, rater: str = "") -> Pair | None:
+    def next_pair(self, rater: str = "", browser: str | None = None) -> Pair | None:
         """Get a pair without generating images.
 
         Args:
             rater: the rater's name. Named raters sometimes get a pair that others have voted on, to measure
                 inter-rater agreement. A blind test needs new pairs instead.
+            browser: the id of the rater's browser.
 
         Returns:
             A shared or prefetched pair, or None if none is available.
         """
         if rater and self._rng.random() < SHARED_PAIR_PROBABILITY and not self.needs_blind_votes:
-            pair = self.votes.next_unrated_pair(rater)
+            pair = self.votes.next_unrated_pair(rater, browser)
             if pair is not None:
                 return pair
         with suppress(IndexError):
@@ -157,7 +161,8 @@ class Arena:
             RaftdiffError: see `generate_comparison`.
         """
         seeds = [self._rng.randrange(2**31) for _ in range(2)]
-        if self.needs_blind_votes or (self.models.loras and self._rng.random() < TWO_MODEL_PROBABILITY):
+        can_compare = self.current_model.name != BASE or (self.ranks_loras and bool(self.models.loras))
+        if self.needs_blind_votes or (can_compare and self._rng.random() < TWO_MODEL_PROBABILITY):
             prompt = next(self._comparison_order)
             tasks = [(model, seeds[:1]) for model in self._choose_models()]
         else:

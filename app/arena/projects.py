@@ -24,7 +24,9 @@ class ProjectSetup(BaseConfig):
     model: ModelConfig
     prompts: tuple[str, ...] = ()
     settings: ImageSettings | None = None
-    """None until the model is first loaded. The project then also gets the model's prompts, if it has none."""
+    """None until the model is first loaded. The project then also gets default prompts, if it has none."""
+    ranks_loras: bool = True
+    """Whether some pairs compare all LoRAs of the model, until the project has its own."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -12,7 +12,7 @@ import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal, cast, get_args
+from typing import Any, Literal, cast, get_args
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -131,8 +131,8 @@ class VoteStore:
             connection.execute(f"INSERT INTO pairs ({', '.join(row)}) VALUES ({placeholders})", row)
         return pair
 
-    def next_unrated_pair(self, rater: str) -> Pair | None:
-        """Find a pair that only other raters have voted on.
+    def next_unrated_pair(self, rater: str, browser: str | None = None) -> Pair | None:
+        """Find a pair that only other named raters have voted on, in other browsers. Anonymous votes may be this one's.
 
         Returns:
             The pair with the fewest votes, or None if there is none.
@@ -140,22 +140,32 @@ class VoteStore:
         with self._database.transaction() as connection:
             row = connection.execute(
                 "SELECT token FROM pairs JOIN votes USING (token) WHERE project = ? GROUP BY token "
-                "HAVING sum(rater = ?) = 0 ORDER BY count(*), issued DESC LIMIT 1",
-                (self.project, rater),
+                "HAVING total(rater IN (?, '') OR browser = ?) = 0 ORDER BY count(*), issued DESC LIMIT 1",
+                (self.project, rater, browser),
             ).fetchone()
         return self.find_open_pair(row["token"], rater) if row else None
 
-    def find_open_pair(self, token: str, rater: str = "") -> Pair | None:
-        """Return the pair with this token, or None if it is unknown or the rater has voted on it."""
+    def find_open_pair(self, token: str, rater: str = "", browser: str | None = None) -> Pair | None:
+        """Return the pair with this token, or None if it is unknown, or has a vote of this rater or browser."""
         with self._database.transaction() as connection:
             row = connection.execute(
-                "SELECT * FROM pairs "
-                "WHERE token = ? AND project = ? AND token NOT IN (SELECT token FROM votes WHERE rater = ?)",
-                (token, self.project, rater),
+                "SELECT * FROM pairs WHERE token = ? AND project = ? "
+                "AND token NOT IN (SELECT token FROM votes WHERE rater = ? OR browser = ?)",
+                (token, self.project, rater, browser),
             ).fetchone()
         if row is None:
             return None
         return Pair(token=token, prompt=row["prompt"], left=_parse_side(row, "left"), right=_parse_side(row, "right"))
+
+    def find_settings(self) -> dict[str, Any] | None:
+        """Return the sampling settings of the last pair with a vote, or None if there is none."""
+        with self._database.transaction() as connection:
+            row = connection.execute(
+                "SELECT settings FROM votes CROSS JOIN pairs USING (token) WHERE project = ? "
+                "ORDER BY votes.rowid DESC LIMIT 1",
+                (self.project,),
+            ).fetchone()
+        return json.loads(row["settings"]) if row else None
 
     def find_last_vote(self, browser: str) -> Vote | None:
         """Return the last vote that was cast in a browser, under any name."""
@@ -218,10 +228,10 @@ class VoteStore:
                 self._cache[choice, token, rater] = _parse_vote(row, choice, token, rater) if row else None
         return [vote for key in keys if (vote := self._cache[key])]
 
-    def export(self) -> bytes:
+    def export(self, *, with_ties: bool = True) -> bytes:
         """Return the votes as a preference dataset: a Parquet file with the columns of Pick-a-Pic.
 
-        Images are PNG, and `label_0` is 0.5 for "tie" and "both bad".
+        Images are PNG, and `label_0` is 0.5 for "tie" and "both bad", which are only included `with_ties`.
 
         Raises:
             DataError: no vote has a winner.
@@ -232,8 +242,9 @@ class VoteStore:
             rows = connection.execute(
                 "SELECT prompt AS caption, left_png AS jpg_0, right_png AS jpg_1, choice, left_model AS model_0, "
                 "right_model AS model_1, left_seed AS seed_0, right_seed AS seed_1 FROM votes "
-                "JOIN pairs USING (token) WHERE project = ? ORDER BY votes.rowid",
-                (self.project,),
+                "JOIN pairs USING (token) WHERE project = ? AND (? OR choice IN ('left', 'right')) "
+                "ORDER BY votes.rowid",
+                (self.project, with_ties),
             )
             while batch := rows.fetchmany(64):
                 num_with_winner += sum(row["choice"] in ("left", "right") for row in batch)

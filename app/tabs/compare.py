@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -25,6 +24,7 @@ from raftdiff.app.settings import ComparisonSettings, escape_prompt, get_image_s
 from raftdiff.app.state import build_image_reward
 from raftdiff.app.training.templates import ConfigTemplates
 from raftdiff.app.workspace import DeviceBusyError, Workspace
+from raftdiff.config.loading import validate_settings
 from raftdiff.core.errors import ConfigError, RaftdiffError
 from raftdiff.reporting.previews import read_previews
 from raftdiff.reporting.usage import get_public_name
@@ -42,6 +42,7 @@ from .widgets import (
     Value,
     create_html,
     finish_action,
+    get_page_id,
     on_edit,
     parse_link,
     progress_options,
@@ -88,7 +89,7 @@ class CompareTab:
         opened = opener.click(
             self._open,
             [self.link, draft, *self._lora_fields],
-            [*form.inputs, *form.axes, *outputs, self.pending],
+            [*form.inputs, *form.axes, *form.axis_subjects, *outputs, self.pending],
             js="(link, draft, ...fields) => [...raftdiff.startOpening(), ...fields]",
             trigger_mode="always_last",
             **options,
@@ -109,7 +110,8 @@ class CompareTab:
             finish_action(event)
             gallery.refresh_after(event)
         finish_action(form.cancel_button.click(self.requests.stop, None, None, **PRIVATE_EVENT))
-        edited = gr.on([on_edit(field) for field in form.fields], self._make_draft, form.inputs, draft, **LATEST_EVENT)
+        edits = [on_edit(field) for field in (*form.fields, *form.axes)]
+        edited = gr.on(edits, self._make_draft, {*form.inputs, *form.axes}, draft, **LATEST_EVENT)
         edited.success(None, draft, None, js="(query) => raftdiff.saveDraft(query)")
 
     # -- opening the tab ------------------------------------------------------------------------------------------
@@ -138,7 +140,7 @@ class CompareTab:
         draft = _parse_draft(draft_query, models)
         if record:
             restored = restore_record(workspace, record)
-            updates = self.form.fill(models, draft or restored.record)
+            updates = self.form.fill(models, _keep_strengths(draft, restored.record) if draft else restored.record)
             if restored.problems:
                 return updates | self._clear_board(" ".join(restored.problems), CHANGED_HINT)
             if known_model:
@@ -191,7 +193,8 @@ class CompareTab:
         """Return the form as a query string, which the browser keeps."""
         with suppress(RaftdiffError):  # Generate reports it
             model = f"{get_public_name(self.workspace.model.path)}@"
-            return ImageRecord(settings=self.form.read(form), model=model).to_query()
+            values = {"settings": self.form.read(form), "model": model, "axes": [form[axis] for axis in self.form.axes]}
+            return validate_settings(ImageRecord, values, where="settings").to_query()
         return ""
 
     def _add_reward(self, name: str, request: gr.Request) -> gr.Dropdown:
@@ -228,8 +231,9 @@ class CompareTab:
         if settings.best_of > 1 and settings.rank_by:
             self._add_reward(settings.rank_by, request)
         settings.check(models)
+        settings.check_final_prompts(models)
         record = make_record(self.workspace, settings, axes)
-        link: Updates = {self.link: "?" + record.to_query()}
+        link: Updates = {self.link: record.to_link()}
         generate = self._generate_grid if axes else self._generate_comparison
         try:
             for updates in generate(models, record, request):
@@ -244,7 +248,8 @@ class CompareTab:
     ) -> list[tuple[ImageRecord, GalleryImage]]:
         """Add a row of images to the gallery, so that each can become a favorite at once."""
         self.gallery.add_links(records, models.model)
-        return list(zip(records, self.gallery.add(zip(records, images, strict=True)), strict=True))
+        stored = self.gallery.add(zip(records, images, strict=True), models.guidance.default)
+        return list(zip(records, stored, strict=True))
 
     def _generate_comparison(self, models: ModelManager, record: ImageRecord, request: gr.Request) -> Iterator[Updates]:
         settings = record.settings
@@ -258,9 +263,7 @@ class CompareTab:
                 "board", rows=rows, stored=stored, best_of=settings.best_of, mix_download=MIX_DOWNLOAD_URL
             )
             yield {self.results: board}
-        # Each session has one archive. The client chooses the session id, so it is hashed before use in a path.
-        session_folder = hashlib.sha256(str(request.session_hash).encode()).hexdigest()[:16]
-        download = self.folder / session_folder / "raftdiff-images.zip"
+        download = self.folder / get_page_id(request) / "raftdiff-images.zip"
         write_file(download, create_archive(settings, rows, models.name))
         yield {
             self.status: pages.render_status(f"Generated {sum(map(len, stored))} images. Click one to zoom.", "done"),
@@ -286,11 +289,20 @@ class CompareTab:
 
 def _parse_draft(query: str, models: ModelManager) -> ImageRecord | None:
     """Return the browser's unsent settings, if they are for this model."""
-    with suppress(RaftdiffError):  # they are too long for a link
+    with suppress(RaftdiffError):  # another version has stored them
         draft = ImageRecord.from_query(query)
         if draft and draft.model_name == models.name:
             return draft
     return None
+
+
+def _keep_strengths(draft: ImageRecord, record: ImageRecord) -> ImageRecord:
+    """Give a draft the strengths of the record whose images are shown, because the sliders stand above these."""
+    shown = record.settings
+    strengths = {name: value for name, value in draft.settings.strengths.items() if name not in shown.lora_names}
+    strengths |= shown.strengths | shown.mix
+    mix = {name: strengths.get(name, 1.0) for name in draft.settings.mix}
+    return draft.model_copy(update={"settings": draft.settings.model_copy(update={"strengths": strengths, "mix": mix})})
 
 
 def _describe_grid(record: ImageRecord) -> str:

@@ -17,7 +17,10 @@ from raftdiff.app.workspace import Workspace
 from raftdiff.config.loading import validate_settings
 from raftdiff.core.errors import ConfigError
 
-from .widgets import LATEST_EVENT, EventOptions, Form, Updates, Value, create_action, on_edit
+from .widgets import LATEST_EVENT, EventOptions, Form, Updates, Value, create_action
+
+Subject = tuple[str, str | None]
+"""What the values of an axis are for: its setting and, for rounds, the LoRA whose run has saved them."""
 
 MAX_SLIDERS = 8
 TRIGGER_HINT = "Turn it off to see what a LoRA does to prompts without its trigger."
@@ -49,6 +52,7 @@ class CompareForm:
                 gr.Dropdown([NONE, *AXES], value=SEED, label="Rows", elem_id="rd-y"),
                 gr.Textbox(DEFAULT_VALUES[SEED], label="Row values", elem_id="rd-ys", max_length=200),
             ]
+            self.axis_subjects = [gr.State((WEIGHT, None)), gr.State((SEED, None))]
             self.grid_button = create_action("Generate grid", id="rd-grid-draw")
         with gr.Accordion("Upload a LoRA", open=False, visible=self.workspace.config.can_train, elem_id="rd-add-lora"):
             self.file = gr.File(label="Drop a .safetensors file here", file_types=[".safetensors"], height=150)
@@ -76,9 +80,9 @@ class CompareForm:
         options = [*self.weights, self.trigger, self.mix]
         self.loras.input(self._show_lora_options, self.inputs, options, **LATEST_EVENT)
         x, x_values, y, y_values = self.axes
-        for axis, values in ((x, x_values), (y, y_values)):
-            on_edit(axis)(self._suggest_values, [axis, self.loras], values, **LATEST_EVENT)
-            self.loras.input(self._suggest_rounds, [axis, self.loras], values, **LATEST_EVENT)
+        for axis, values, subject in zip((x, y), (x_values, y_values), self.axis_subjects, strict=True):
+            inputs = [axis, subject, self.lora_names, self.loras]
+            gr.on([axis.input, self.loras.input], self._suggest_values, inputs, [values, subject], **LATEST_EVENT)
 
     def fill(self, models: ModelManager, record: ImageRecord) -> Updates:
         """Show the settings of a record."""
@@ -91,6 +95,8 @@ class CompareForm:
         guidance = settings.guidance or models.guidance.default
         updates = self._list_loras(models, selected, settings.strengths | settings.mix)
         updates.update(zip(self.axes, record.axes, strict=False))
+        for subject, axis in zip(self.axis_subjects, record.axes[::2], strict=False):
+            updates[subject] = _get_subject(axis, selected)
         return updates | {
             self.trigger: gr.Checkbox(settings.trigger, visible=_has_trigger(models, selected)),
             self.mix: gr.Checkbox(len(settings.mix) > 1, visible=len(selected) > 1),
@@ -109,14 +115,15 @@ class CompareForm:
         """Tick further LoRAs. The others keep their strengths."""
         sliders = zip(form[self.lora_names], self.weights, strict=False)
         strengths = {name: form[slider] for name, slider in sliders}
-        return self._list_loras(models, [*(form[self.loras] or []), *names], strengths)
+        return self._list_loras(models, [*_sort_ticked(form[self.lora_names], form[self.loras]), *names], strengths)
 
     def read(self, form: Form) -> ComparisonSettings:
         """Return the settings. Raises ConfigError if one is invalid, or if the form is for another model."""
         if form[self.shown_model] != self.workspace.model.path:
             raise ConfigError("the model has changed; open Compare again")
         sliders = dict(zip(form[self.lora_names], self.weights, strict=False))
-        strengths = {name: form[sliders[name]] if name in sliders else 1 for name in form[self.loras] or []}
+        ticked = _sort_ticked(form[self.lora_names], form[self.loras])
+        strengths = {name: form[sliders[name]] if name in sliders else 1 for name in ticked}
         fields: dict[str, object] = {
             "prompts": split_lines(form[self.prompts]) or [""],
             "seeds": parse_integers(form[self.seeds] or "0", "seeds"),
@@ -158,13 +165,23 @@ class CompareForm:
             self.mix: gr.Checkbox(visible=len(ticked) > 1),
         }
 
-    def _suggest_values(self, axis: str, ticked: list[str]) -> str:
-        lora = get_by_name("LoRA", ticked[0], self.workspace.load().loras) if ticked else None
-        return suggest_values(axis, lora.path if lora else None)
+    def _suggest_values(self, axis: str, previous: Subject, listed: list[str], ticked: list[str]) -> Value:
+        """Replace the values of an axis if they are for something else. The focus leaving a menu is an input too."""
+        subject = _get_subject(axis, _sort_ticked(listed, ticked))
+        if subject == previous:
+            return gr.skip(), subject
+        _, name = subject
+        lora = get_by_name("LoRA", name, self.workspace.load().loras) if name else None
+        return suggest_values(axis, lora.path if lora else None), subject
 
-    def _suggest_rounds(self, axis: str, ticked: list[str]) -> Value:
-        """Follow another choice of LoRAs, whose run has saved other rounds."""
-        return self._suggest_values(axis, ticked) if axis == ROUND else gr.skip()
+
+def _get_subject(axis: str, loras: Sequence[str]) -> Subject:
+    return axis, next(iter(loras), None) if axis == ROUND else None
+
+
+def _sort_ticked(listed: Sequence[str], ticked: Sequence[str] | None) -> list[str]:
+    """Return the ticked LoRAs in the order of the list. Gradio has them in the order of the clicks."""
+    return [name for name in listed if name in (ticked or [])]
 
 
 def _has_trigger(models: ModelManager, loras: Sequence[str]) -> bool:

@@ -19,7 +19,6 @@ VIEWS = [("All", "all"), ("Favorites", "favorites"), ("Deleted", "deleted")]
 # An image may have a star on the board and another in the gallery.
 SHOW_STAR_JS = """(change) => {
   const [action, id] = change.split(" ");
-  if (!action.endsWith("star")) return;
   for (const star of document.querySelectorAll(`.rd .favorite[data-id="${CSS.escape(id)}"]`)) {
     star.ariaPressed = action === "star";
     star.dataset.action = action === "star" ? "unstar" : "star";
@@ -66,7 +65,7 @@ class GallerySection:
         return event.then(self._refresh, self._inputs, [self.images, self.more], **LATEST_EVENT)
 
     def _on_image_click(self, selected_id: str | None, event: gr.EventData) -> tuple[str | None, str]:
-        """Select an image, or change it. Returns the selected id, and the change for `SHOW_STAR_JS`."""
+        """Select an image, or change it. Returns the selected id, and its star for `SHOW_STAR_JS`."""
         image_id = get_event_value(event, "id")
         action = get_event_value(event, "action")
         if action in ("star", "unstar"):
@@ -77,7 +76,7 @@ class GallerySection:
             self.gallery.restore(image_id)
         else:
             selected_id = None if image_id == selected_id else image_id
-        return selected_id, f"{action} {image_id}"
+        return selected_id, f"{'star' if self.gallery.has_star(image_id) else 'unstar'} {image_id}"
 
     def _refresh(self, is_open: bool, selected_id: str | None, view: View | None, limit: int) -> tuple[object, object]:
         if not is_open:

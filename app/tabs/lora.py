@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Collection
 
 import gradio as gr
 
@@ -89,9 +90,10 @@ class LoraTab:
                 self.log: pages.render("log", text=output),
             }
             is_training = self.queue.get_status(name) in ("training", "stopping")
-            signature = (name, is_training, run and _get_version(run))
+            buttons = self._list_buttons(name)
+            signature = (name, is_training, buttons, run and _get_version(run))
             if signature != last_signature:
-                details = render_details(run, self._find_result(run), is_training) if run else ""
+                details = render_details(run, self._find_result(run), is_training, buttons) if run else ""
                 updates |= {self.details: details, self.signature: signature}
             return updates
         except Exception as error:  # one broken folder must not hide the others
@@ -102,6 +104,15 @@ class LoraTab:
         """Open a run, or return None if it has no folder yet."""
         get_by_name("run", name, dict.fromkeys(self.workspace.list_run_names()))
         return self.workspace.runs.open(name) if name in self.workspace.runs.names() else None
+
+    def _list_buttons(self, name: str) -> list[str]:
+        """List the ids of the buttons that change a run."""
+        status = self.queue.get_status(name)
+        if not (self.workspace.config.can_train and self.queue.accepts_name(name)):
+            return []
+        if status in ACTIVE_STATUSES:
+            return ["stop"] if name in self.queue.list_active() and status != "stopping" else []
+        return ["test", "improve"] if status == "finished" else ["resume"]
 
     def _list_earlier_ends(self, run: RunFolder) -> list[int]:
         """List the rounds after which "Keep improving" has added others."""
@@ -147,7 +158,7 @@ class LoraTab:
             error=self.queue.read_output(name).strip().splitlines()[-3:] if status == "failed" else [],
             has_votes=run and get_goal(run.config) == "votes",
             is_decided=is_tested and blind_test and blind_test.outcome != "open",
-            can_train=self.workspace.config.can_train and self.queue.accepts_name(name),
+            buttons=self._list_buttons(name),
             download=DOWNLOAD_URL,
         )
 
@@ -207,11 +218,12 @@ def _explain_chart(result: Result) -> str:
     )
 
 
-def render_details(run: RunFolder, result: Result | None, is_training: bool) -> str:
+def render_details(run: RunFolder, result: Result | None, is_training: bool, buttons: Collection[str] = ()) -> str:
     """Render the pairs of before and after unless the run is training, its images by round, and its evaluation."""
     pairs = result.list_pairs(NUM_PAIRS) if result and not is_training else []
     previews = read_previews(run.paths, run.reports, result.verdict.round if result else 0)
     previewed_rounds = [row.round for row in previews.rows] if previews else []
+    is_from_votes = get_goal(run.config) == "votes"
     return pages.render(
         "run",
         run=run,
@@ -223,7 +235,7 @@ def render_details(run: RunFolder, result: Result | None, is_training: bool) -> 
         vote_reward=describe_vote_model(run.paths.reward) if run.paths.reward.exists() else "",
         chart=draw_charts(run.reports, run.config.trained_rewards)[0] if run.result else None,
         chart_note=_explain_chart(result) if result else "",
-        advice=reword_advice(result.verdict.advice, is_from_votes=get_goal(run.config) == "votes") if result else "",
+        advice=reword_advice(result.verdict.advice, is_from_votes=is_from_votes, buttons=buttons) if result else "",
         max_rows=MAX_ROWS,
         download=DOWNLOAD_URL,
     )

@@ -13,10 +13,12 @@ import gradio as gr
 from gradio.events import Dependency
 
 from raftdiff.app.archive import to_data_url
+from raftdiff.app.arena.projects import Project
 from raftdiff.app.device import SessionRequests
 from raftdiff.app.messages import format_error, hide_paths
 from raftdiff.app.security import SERVED_DIR
-from raftdiff.app.training.drafts import DraftStore
+from raftdiff.app.settings import ComparisonSettings, get_image_settings
+from raftdiff.app.training.drafts import DraftStore, make_draft
 from raftdiff.app.training.estimate import Estimate, LiveEstimator, estimate_run
 from raftdiff.app.training.examples import ExampleUploads, view_examples
 from raftdiff.app.training.form import (
@@ -39,6 +41,7 @@ from raftdiff.app.voting import Voting
 from raftdiff.app.workspace import Workspace
 from raftdiff.assembly.resolve import resolve
 from raftdiff.assembly.triggers import AmbiguousTriggerError, format_candidates
+from raftdiff.config.loading import validate_settings
 from raftdiff.config.schema import ReferencesConfig, RunConfig
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.core.registry import ALGORITHMS
@@ -58,6 +61,7 @@ from .widgets import (
     create_html,
     finish_action,
     get_browser_id,
+    get_page_id,
     make_link,
     on_edit,
     progress_options,
@@ -110,6 +114,7 @@ class StartTab:
     def build(self, page: gr.Blocks, loaded: Dependency) -> Dependency:
         """Add the tab's components and events. Returns the event that restores the form after `loaded`."""
         self.goal = gr.Radio(GOALS, label="What should your model learn from?", elem_id="rd-goal")
+        self.other_drafts = create_html(id="rd-drafts")
         create_html(pages.render("example", url=to_data_url(pages.EXAMPLE.read_bytes())), id="rd-example")
         with gr.Row(elem_id="rd-form"):
             with gr.Column(scale=2, min_width=300):
@@ -120,20 +125,27 @@ class StartTab:
                 self.status = create_html(id="rd-start-status")
                 measure = create_action("Measure the time on this machine", id="rd-estimate", size="md")
         self.link = gr.Textbox(visible=False)
+        self.draft_ids = gr.Textbox(visible=False)  # of this page, and of the draft that it has started from
+        self.restored_draft = gr.State(None)
+        self.selected_model = gr.State(self.model.value)
         self.requests = SessionRequests(page)
 
         names = ["goal", "model", "reward", "principle", "trigger", "prompts", "name"]  # of attributes, and in drafts
-        names += ["algorithm", "weights", "held_out", "captions"]
+        names += ["algorithm", "weights", "held_out", "captions", "vote_steps", "vote_guidance"]
         self._fields: dict[str, Value] = {name: getattr(self, name) for name in names} | self.settings
         self._boxes = {"liked": self.liked, "disliked": self.disliked}
         self.form: set[Value] = {*self._fields.values(), *self._boxes.values()}
         uploads = [event for box in self._boxes.values() for event in (box.upload, box.delete, box.clear)]
         edits = [*(on_edit(field) for field in self._fields.values()), *uploads]
-        restored = loaded.then(self._restore, None, list(self.form), **PRIVATE_EVENT)
-        gr.on(edits, self._save, self.form, self.status, **LATEST_EVENT)
+        outputs = [*self.form, self.draft_ids, self.restored_draft, self.selected_model, self.other_drafts]
+        read_ids = "() => sessionStorage.raftdiffDraftIds ?? ''"
+        restored = loaded.then(self._restore, self.draft_ids, outputs, js=read_ids, **PRIVATE_EVENT)
+        restored.success(None, self.draft_ids, None, js="(ids) => { sessionStorage.raftdiffDraftIds = ids; }")
+        outputs = [self.status, self.restored_draft, self.other_drafts]
+        gr.on(edits, self._save, {*self.form, self.restored_draft}, outputs, **LATEST_EVENT)
         self.liked.clear(None, None, self.captions, js="() => ''")
-        self.model.input(self._select_model, self.model, None, **LATEST_EVENT)
-        hints = [self.model_error, self.reward, self.name, *self.settings.values()]
+        self.model.input(self._select_model, [self.model, self.selected_model], self.selected_model, **LATEST_EVENT)
+        hints = [self.model_error, self.reward, self.name, *self.settings.values(), self.vote_steps, self.vote_guidance]
         optional_fields = [self.prompts, *self._sampling_fields]
         for triggers, handler, outputs in (
             ([self.goal.input, self.model.input], self._show_template, hints),
@@ -171,7 +183,12 @@ class StartTab:
                 create_html(pages.render_status(AVOID_HINT), id="rd-avoid-hint")
                 self.disliked = gr.File(label="Less like these", elem_id="rd-disliked", **IMAGE_BOX)
         hint = "One per line. Leave this empty for the preset's prompts."
+        if self.workspace.config.prompts:
+            hint += " Votes then take those of --prompts."
         self.prompts = gr.Textbox(label=PROMPT_LABELS[False], placeholder=hint, elem_id="rd-my-prompts", **PROMPT_BOX)
+        with gr.Row(elem_id="rd-for-votes"):  # apart from those of a run, which may be left from an earlier one
+            self.vote_steps = gr.Textbox(label="Steps", min_width=120, **LINE_BOX)
+            self.vote_guidance = gr.Textbox(label="Guidance scale", min_width=120, **LINE_BOX)
         with gr.Accordion(ADVANCED, open=False, elem_id="rd-advanced") as self.advanced:
             self.algorithm = gr.Dropdown([RECOMMENDED, *ALGORITHMS.names()], label="Algorithm")
             with gr.Row():
@@ -185,21 +202,38 @@ class StartTab:
 
     # -- the form -------------------------------------------------------------------------------------------------
 
-    def _save(self, form: Form, request: gr.Request) -> str:
-        """Keep the browser's edits for a reload and a restart, and clear the error of the last start."""
+    def _save(self, form: Form, request: gr.Request) -> Updates:
+        """Keep this page's edits for a reload and a restart, and clear the error of the last start."""
         edited = {name: field for name, field in self._fields.items() if form[field] and form[field] != field.value}
         texts = {name: form[field] for name, field in edited.items()}
-        self.drafts.save(get_browser_id(request), texts, {name: form[box] or [] for name, box in self._boxes.items()})
-        return ""
+        uploads = {name: form[box] or [] for name, box in self._boxes.items()}
+        if make_draft(texts, uploads) == form[self.restored_draft]:  # restoring a text box counts as an edit
+            return {self.status: ""}
+        browser, draft_id = get_browser_id(request), get_page_id(request)
+        self.drafts.save(browser, draft_id, texts, uploads)
+        others = pages.render("drafts", drafts=self.drafts.list_others(browser, draft_id))
+        return {self.status: "", self.restored_draft: None, self.other_drafts: others}
 
-    def _restore(self, request: gr.Request) -> Updates:
-        draft = self.drafts.load(get_browser_id(request))
+    def _restore(self, draft_ids: str, request: gr.Request) -> Updates:
+        """Fill in the form as this tab had it before a reload. A new tab starts from the browser's latest draft."""
+        browser = get_browser_id(request)
+        draft_id, draft = self.drafts.load(browser, draft_ids.split())
+        uploads = {name: list(map(str, draft.files.get(name, []))) for name in self._boxes}
         updates: Updates = {field: draft.texts[name] for name, field in self._fields.items() if name in draft.texts}
-        return updates | {box: list(map(str, draft.files.get(name, []))) or None for name, box in self._boxes.items()}
+        updates |= {box: uploads[name] or None for name, box in self._boxes.items()}
+        return updates | {
+            self.draft_ids: f"{get_page_id(request)} {draft_id}",
+            self.restored_draft: make_draft(draft.texts, uploads),
+            self.selected_model: draft.texts.get("model", self.model.value),
+            self.other_drafts: pages.render("drafts", drafts=self.drafts.list_others(browser, draft_id)),
+        }
 
-    def _select_model(self, choice: str) -> None:
-        with suppress(RaftdiffError):  # `_show_template` reports it
-            self.workspace.select(self.templates.find("reward", choice))
+    def _select_model(self, choice: str, previous: str) -> str:
+        """Select another model. Gradio also reports an input when the focus only passes through a menu."""
+        if choice != previous:
+            with suppress(RaftdiffError):  # `_show_template` reports it
+                self.workspace.select(self.templates.find("reward", choice))
+        return choice
 
     def _find_template(self, form: Form) -> RunConfig:
         return self.templates.find(form[self.goal] or "reward", form[self.model])
@@ -221,6 +255,9 @@ class StartTab:
         for key, box in self.settings.items():
             value = template.algorithm.options.get("kl_weight") if key == KL_WEIGHT else attrgetter(key)(template)
             updates[box] = gr.Textbox(placeholder="auto" if value is None else str(value))
+        defaults = get_image_settings(template)
+        updates[self.vote_steps] = gr.Textbox(placeholder=str(defaults.steps))
+        updates[self.vote_guidance] = gr.Textbox(placeholder=str(defaults.guidance or "auto"))
         return updates
 
     def _is_supervised(self, form: Form) -> bool:
@@ -298,8 +335,12 @@ class StartTab:
         overrides |= read_rewards(template, available, reward, form[self.principle], form[self.weights])
         overrides |= read_algorithm(template, form[self.algorithm], reward)
         overrides |= read_numbers({key: form[box] for key, box in self.settings.items()})
+        typed = self._read_name(form)
+        name = make_run_name(typed)
+        if name != typed:  # other names can lead to the same folder
+            name = self.workspace.queue.make_unique_name(name)
         try:
-            return self.templates.derive_run(template, make_run_name(self._read_name(form)), overrides)
+            return self.templates.derive_run(template, name, overrides)
         except AmbiguousTriggerError as error:  # its message names options of the command line
             message = f"All captions have {format_candidates(error.candidates)}: choose the trigger word."
             raise AmbiguousTriggerError(message, error.candidates) from None
@@ -341,14 +382,21 @@ class StartTab:
                 html += pages.render_status(f"{judge.reported_name} fits no prompt, so it will not check the result.")
         return html
 
+    def _start_project(self, form: Form) -> Project:
+        template = self._find_template(form)
+        lines = split_lines(form[self.prompts])
+        prompts = [prompt.text for prompt in load_prompts(lines)] if lines else []
+        typed = {"steps": form[self.vote_steps].strip(), "guidance": form[self.vote_guidance].strip()}
+        values = asdict(get_image_settings(template)) | {name: text for name, text in typed.items() if text}
+        settings = validate_settings(ComparisonSettings, {"prompts": [""], **values}, where="settings")
+        return self.voting.start(self._read_name(form), template, prompts, settings.image_settings)
+
     def _start(self, form: Form) -> Updates:
         workspace = self.workspace
         try:
             workspace.select(self.templates.find("reward", form[self.model]))
             if form[self.goal] == "votes":
-                lines = split_lines(form[self.prompts])
-                prompts = [prompt.text for prompt in load_prompts(lines)] if lines else []
-                link = make_link("vote", project=self.voting.start(self._read_name(form), prompts).id)
+                link = make_link("vote", project=self._start_project(form).id)
             else:
                 config = self.uploads.keep(self._read_form(form))
                 workspace.queue.add(config)

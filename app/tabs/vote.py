@@ -8,10 +8,10 @@ import gradio as gr
 
 from raftdiff.app.arena.arena import Arena
 from raftdiff.app.arena.projects import Project
-from raftdiff.app.device import Cancelled, SessionRequests
+from raftdiff.app.device import Cancelled, SessionRequests, StatusFn, ignore_status
 from raftdiff.app.models import BASE, ModelVariant
 from raftdiff.app.security import EXPORT_URL
-from raftdiff.app.training.votes import describe_blind_test, save_blind_test
+from raftdiff.app.training.votes import describe_blind_test, find_missing_download, save_blind_test
 from raftdiff.app.voting import Voting
 from raftdiff.app.workspace import DeviceBusyError, Workspace
 from raftdiff.core.errors import ConfigError
@@ -41,6 +41,7 @@ class VoteTab:
     def __init__(self, workspace: Workspace, voting: Voting):
         self.workspace = workspace
         self.voting = voting
+        self._missing_downloads: dict[str, str] = {}  # the result of `find_missing_download`, by the path of the model
 
     def build(self, page: gr.Blocks, opener: gr.Button) -> None:
         """Add the tab's components and events to the page."""
@@ -48,6 +49,7 @@ class VoteTab:
         with gr.Row(elem_id="rd-who"):
             self.projects = create_html(id="rd-projects")
             create_html(pages.render("rater", max_length=MAX_RATER_LENGTH), id="rd-rater")
+        self.download_warning = create_html(id="rd-vote-warning")
         self.pair = create_html(pages.render_placeholder("Loading the model"), id="rd-pair")
         buttons = {}
         with gr.Row(elem_id="rd-choices"):
@@ -64,7 +66,7 @@ class VoteTab:
         self.requests = SessionRequests(page)
         project, token, rater, link = (gr.Textbox(visible=False) for _ in range(4))
         inputs = [project, token, rater]
-        outputs = [self.projects, self.pair, self.progress, self.results, self.train]
+        outputs = [self.projects, self.download_warning, self.pair, self.progress, self.results, self.train]
         options = progress_options(self.pair)
         read_page = "() => raftdiff.readBallot()"
         events = [
@@ -90,9 +92,17 @@ class VoteTab:
         yield {self.projects: self._render_projects(project), self.pair: pages.render_placeholder("Loading the model")}
         try:
             is_current = token in self.voting.open(project).issued_tokens
-        except DeviceBusyError:  # `_show_pair` reports it
+            is_untrained = self.voting.get_arena(project).current_model.name == BASE
+            if self.workspace.config.can_train and is_untrained and project.base not in self._missing_downloads:
+                self._check_downloads(project, self.requests.start(request))
+        except (DeviceBusyError, Cancelled):  # `_show_pair` reports the first
             is_current = False
         yield from self._show_pair(project, token if is_current else "", rater, request)
+
+    def _check_downloads(self, project: Project, on_status: StatusFn = ignore_status) -> str:
+        problem = find_missing_download(self.voting.get_arena(project), self.voting.templates, on_status)
+        self._missing_downloads[project.base] = problem
+        return problem
 
     def _prefetch(self, project_id: str) -> None:
         if arena := self.workspace.arenas.get(project_id):
@@ -102,7 +112,7 @@ class VoteTab:
         project = self.voting.projects.get(project_id)
         votes = self.voting.get_votes(project)
         notice = ""
-        if votes.find_open_pair(token, _clean_name(rater)):
+        if votes.find_open_pair(token, _clean_name(rater), get_browser_id(request)):
             votes.record(token, choice, _clean_name(rater), get_browser_id(request))
         elif token:  # without a pair, as after a failed generation, a click only asks for the next one
             notice = NOT_COUNTED
@@ -112,10 +122,16 @@ class VoteTab:
         project = self.voting.projects.get(project_id)
         votes = self.voting.get_votes(project)
         notice = "You have no vote to undo."
-        if vote := votes.find_last_vote(get_browser_id(request)):
-            votes.delete(vote)
-            token = vote.token
-            notice = f"Your vote “{pages.CHOICE_LABELS[vote.choice]}” was undone."
+        vote = votes.find_last_vote(get_browser_id(request))
+        try:
+            if vote and self.voting.open(project).is_new(vote):
+                votes.delete(vote)
+                token = vote.token
+                notice = f"Your vote “{pages.CHOICE_LABELS[vote.choice]}” was undone."
+            elif vote:
+                notice = "Your other votes are from before the training, so they cannot be undone."
+        except DeviceBusyError:
+            notice = "You can undo votes again when the run has ended."
         yield from self._show_pair(project, token, rater, request, notice)
 
     def _render_projects(self, current: Project) -> str:
@@ -136,9 +152,12 @@ class VoteTab:
         count = len(arena.list_new_votes())
         is_ready = count >= MIN_VOTES
         blind_test = describe_blind_test(arena)
+        values = {"count": count, "needed": MIN_VOTES, "blind_test": blind_test, "notice": notice}
+        missing_download = self._missing_downloads.get(project.base)
         return {
             self.projects: self._render_projects(project),
-            self.progress: pages.render("votes", count=count, needed=MIN_VOTES, blind_test=blind_test, notice=notice),
+            self.download_warning: pages.render_status(missing_download, "warning") if missing_download else "",
+            self.progress: pages.render("votes", **values, setup=_describe_setup(arena)),
             self.results: results,
             self.train: gr.Button(interactive=is_ready, variant="primary" if is_ready else "secondary"),
         }
@@ -160,7 +179,8 @@ class VoteTab:
         # Every step repeats this, because Gradio can lose the properties of a step that another follows at once.
         progress = self._show_progress(project, arena, request, notice)
         rater = _clean_name(rater)
-        pair = arena.votes.find_open_pair(token, rater) or arena.next_pair(rater)
+        browser = get_browser_id(request)
+        pair = arena.votes.find_open_pair(token, rater, browser) or arena.next_pair(rater, browser)
         if pair is None:
             hint = "If generation fails, click any vote button to retry."
             yield progress | {self.pair: pages.render_placeholder("Generating the next pair", hint)}
@@ -177,9 +197,29 @@ class VoteTab:
         yield progress | {self.pair: pages.render_pair(pair, arena.models.build_prompt(pair.prompt))}
 
     def _train(self, project_id: str) -> str:
+        project = self.voting.projects.get(project_id)
+        if self._missing_downloads.get(project.base) and (problem := self._check_downloads(project)):
+            raise ConfigError(problem)
         name = self.voting.train(project_id)
         self.workspace.make_room_for_training()
         return make_link("lora", run=name)
+
+
+def _describe_setup(arena: Arena) -> str:
+    """Describe how the images of an arena are generated, without naming a model."""
+    settings = arena.settings
+    models = arena.models
+    parts = []
+    if not models.is_unconditional:
+        parts.append(f"{len(arena.prompts):,} prompt{'s' if len(arena.prompts) > 1 else ''}")
+    parts.append(f"{settings.steps} step{'s' if settings.steps > 1 else ''}")
+    if models.guidance.exists and (guidance := settings.guidance or models.guidance.default):
+        parts.append(f"guidance scale {guidance:g}")
+    if settings.width and settings.height:
+        parts.append(f"{settings.width} \N{MULTIPLICATION SIGN} {settings.height} pixels")
+    if arena.ranks_loras and arena.current_model.name == BASE and models.loras:
+        parts.append("some pairs compare your LoRAs")
+    return " · ".join(parts)
 
 
 def _clean_name(rater: str) -> str:

@@ -41,8 +41,16 @@ SET_BROWSER_ID_JS = """() => {
 
 def get_browser_id(request: gr.Request) -> str:
     """Return the id from `SET_BROWSER_ID_JS`, or the session's without cookies. It is hashed, for use in a path."""
-    chosen = dict(request.cookies).get("raftdiff-browser") or request.session_hash
-    return hashlib.sha256(ascii(chosen).encode()).hexdigest()[:16]
+    return _hash_id(dict(request.cookies).get("raftdiff-browser") or request.session_hash)
+
+
+def get_page_id(request: gr.Request) -> str:
+    """Return an id that differs for each tab of a browser, and after each reload. It is hashed too."""
+    return _hash_id(request.session_hash)
+
+
+def _hash_id(chosen_by_client: object) -> str:
+    return hashlib.sha256(ascii(chosen_by_client).encode()).hexdigest()[:16]
 
 
 @contextmanager

@@ -1,7 +1,9 @@
 (firstTab) => {
   // The URL says what the page shows, so that links, the back button and a reload all work alike.
+  // A record that is too long for a server stands in the fragment, which browsers do not send.
+  const readLink = () => location.hash.startsWith("#prompt=") ? `?${location.hash.slice(1)}` : location.search;
   function showTab() {
-    const params = new URLSearchParams(location.search);
+    const params = new URLSearchParams(readLink());
     let tab = params.has("prompt") ? "compare" : params.get("tab");
     if (!document.getElementById(`rd-tab-${tab}`)) {
       tab = firstTab;
@@ -13,7 +15,7 @@
   }
 
   function navigate(link) {
-    if (link !== location.search) history.pushState(null, "", link);
+    if (link !== location.search + location.hash) history.pushState(null, "", link);
     showTab();
     scrollTo(0, 0);
   }
@@ -90,6 +92,11 @@
     pan(event)?.classList.toggle("zoomed");
     const button = event.target.closest(".rd-action");
     if (button && !startAction(button)) event.stopPropagation();
+    const draftId = event.target.closest("#rd-drafts [data-draft]")?.dataset.draft;
+    if (draftId) {  // the page that loads it writes a new draft, so the present one stays
+      sessionStorage.raftdiffDraftIds = draftId;
+      location.reload();
+    }
     const link = event.target.closest(".rd a[href^='?']");
     if (link && !event.ctrlKey && !event.metaKey) {
       event.preventDefault();
@@ -116,17 +123,19 @@
     }
   });
 
-  // The unsent settings of Compare. A link has its own, unless the page on which they were typed is reloaded.
+  // Each tab keeps the unsent settings of Compare, and a new tab starts with the latest. A link has its own, unless the
+  // page on which they were typed is reloaded.
   let isReload = performance.getEntriesByType("navigation")[0]?.type === "reload";
   function saveDraft(query) {
-    if (query) localStorage.raftdiffDraft = JSON.stringify({link: location.search, query});
+    if (query) sessionStorage.raftdiffDraft = localStorage.raftdiffDraft = JSON.stringify({link: readLink(), query});
   }
 
   function readDraft() {
-    const draft = JSON.parse(localStorage.raftdiffDraft ?? "{}");
-    const applies = !new URLSearchParams(location.search).has("prompt") || (isReload && draft.link === location.search);
+    const hasRecord = new URLSearchParams(readLink()).has("prompt");
+    const draft = JSON.parse(sessionStorage.raftdiffDraft ?? (hasRecord ? null : localStorage.raftdiffDraft) ?? "{}");
+    const applies = !hasRecord || (isReload && draft.link === readLink());
     isReload = false;
-    if (!applies) localStorage.removeItem("raftdiffDraft");
+    if (!applies) sessionStorage.removeItem("raftdiffDraft");
     return applies ? draft.query ?? "" : "";
   }
 
@@ -135,7 +144,7 @@
   let isOpening = false;
   function startOpening() {
     isOpening = true;
-    return [location.search, readDraft()];
+    return [readLink(), readDraft()];
   }
 
   function finishOpening() {

@@ -33,6 +33,8 @@ SETTINGS = {  # the labels of the fields for numbers
 }
 KL_WEIGHT = "algorithm.options.kl_weight"
 MAX_NAME_BYTES = 150  # file systems allow 255, and the files of a run add to its name
+DROPPED_FROM_NAMES = re.compile("['\u2019\u20e3\ufe00-\ufe0f]")  # apostrophes, and the marks that belong to emoji
+DECIMAL_COMMA = re.compile(r"(=\s*[-+]?\d+),(\d+)(?![\w-])")
 NO_TRIGGER = "(no trigger)"  # an empty field leaves the trigger open
 RECOMMENDED = "recommended"  # the rewards of the template
 JUDGE = "vqa-score"
@@ -53,9 +55,10 @@ def make_run_name(text: str) -> str:
         >>> [make_run_name(text) for text in ("Anna's dog", "cats/dogs: v1.5!", "con", "?")]
         ['Annas-dog', 'cats-dogs-v1.5', 'lora-con', 'lora']
     """
-    letters = [char for char in unicodedata.normalize("NFC", text) if not unicodedata.category(char).startswith("M")]
-    words = re.findall(r"[\w.]+", re.sub("['\N{RIGHT SINGLE QUOTATION MARK}]", "", "".join(letters)))
-    name = "-".join(words).encode()[:MAX_NAME_BYTES].decode(errors="ignore").strip(".-")
+    text = DROPPED_FROM_NAMES.sub("", unicodedata.normalize("NFC", text))
+    # Marks are the vowels and tones of Thai, Hindi and other scripts.
+    letters = [char if re.match(r"[\w.]", char) or unicodedata.category(char)[0] == "M" else " " for char in text]
+    name = "-".join("".join(letters).split()).encode()[:MAX_NAME_BYTES].decode(errors="ignore").strip(".-")
     try:
         check_folder_name("name", name)
     except ConfigError:  # it is empty, or Windows reserves it
@@ -102,7 +105,7 @@ def read_rewards(
         available: the result of `ConfigTemplates.list_rewards`.
         choice: `RECOMMENDED`, or the name of a reward.
         principle: what `JUDGE` checks, if it is the choice.
-        weights: further rewards or other weights, such as `clip=2, jpeg`.
+        weights: further rewards or other weights, such as `clip=2, jpeg`. A weight may have a decimal comma.
 
     Raises:
         ConfigError: a reward is unknown, or the principle is missing.
@@ -114,7 +117,7 @@ def read_rewards(
             raise ConfigError("Type the principle that the judge should check.")
         question = JUDGE_QUESTION.format(principle=principle.strip().rstrip(".?"))
         rewards[JUDGE]["options"] = {"model": JUDGE_MODEL, **rewards[JUDGE]["options"], "question": question}
-    for item in split_lines(weights.replace(",", "\n")):
+    for item in split_lines(DECIMAL_COMMA.sub(r"\1.\2", weights).replace(",", "\n")):
         name, _, weight = (part.strip() for part in item.partition("="))
         reward = rewards.get(name) or get_by_name("reward", name, available).model_dump()
         rewards[name] = reward | {"weight": weight or reward["weight"]}

@@ -4,21 +4,27 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from threading import Lock
 
 from raftdiff.app.arena.arena import HELD_OUT_FRACTION, NUM_BLIND_VOTES, Arena
 from raftdiff.app.arena.blind_votes import MAX_MISSING_VOTES
 from raftdiff.app.arena.votes import Vote
+from raftdiff.app.device import StatusFn
 from raftdiff.app.models import BASE
+from raftdiff.app.state import build_image_reward
 from raftdiff.assembly.prompts import MAX_HELD_OUT
 from raftdiff.assembly.resolve import resolve
-from raftdiff.config.schema import RunConfig
-from raftdiff.core.errors import DataError, RaftdiffError
+from raftdiff.assembly.rewards import bind_to_run
+from raftdiff.config.schema import RewardConfig, RunConfig
+from raftdiff.core.errors import DataError, RaftdiffError, WeightsError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import BlindTest
 from raftdiff.data.prompts import serialize_source
 from raftdiff.functional.intervals import MIN_COUNT
+from raftdiff.reporting.usage import get_public_name
+from raftdiff.reward_models.preferences.reward import VOTE_ENCODER, load_vote_encoder
 from raftdiff.reward_models.preferences.votes import MIN_VOTES
 from raftdiff.storage.files import write_file
 from raftdiff.storage.manifests import read_meta
@@ -35,10 +41,14 @@ VOTES_FILE = "votes.parquet"  # in the run's queue folder
 MIN_ROUND_SAMPLES = 32  # with few prompts, each gets more seeds
 MIN_EVALUATION_SAMPLES = 16
 MAX_SAME_SIDE_FRACTION = 0.9  # of the votes; images are on random sides
+MISSING_DOWNLOAD = (
+    "Training needs the model {name}, which could not be downloaded. You can vote, but connect to the internet before "
+    "you train. The app's terminal has the details."
+)
 
 
 def make_vote_run(arena: Arena, templates: ConfigTemplates, queue: TrainingQueue, name: str) -> RunConfig:
-    """Export all votes of an arena, and return the configuration of a run that continues its current model on them.
+    """Export the votes with a winner, and return the configuration of a run that continues the arena's model on them.
 
     Raises:
         DataError: there are too few new votes, or nearly all are for the same side.
@@ -63,7 +73,7 @@ def make_vote_run(arena: Arena, templates: ConfigTemplates, queue: TrainingQueue
     if template.vote_reward is None:  # held-out votes then judge the model
         overrides |= {"data.eval_fraction": HELD_OUT_FRACTION, "rewards": []}
     config = templates.derive_run(template, name, overrides)
-    write_file(path, arena.votes.export())
+    write_file(path, arena.votes.export(with_ties=False))
     return config
 
 
@@ -85,10 +95,32 @@ def _choose_prompt_settings(arena: Arena, template: RunConfig) -> dict[str, obje
         "sampling.samples_per_prompt": max(template.sampling.samples_per_prompt, min_samples),
         "evaluation.seeds_per_prompt": max(template.evaluation.seeds_per_prompt, min_seeds),
     }
-    if not any(training):  # there is no prompt for CLIP to compare with
-        judges = template.evaluation.held_out_rewards
-        settings["evaluation.held_out_rewards"] = [judge for judge in judges if judge.name != "clip"]
-    return settings
+    return settings | {"evaluation.held_out_rewards": _list_judges(arena, template)}
+
+
+def _list_judges(arena: Arena, template: RunConfig) -> list[RewardConfig]:
+    """List the held-out rewards of a run. CLIP needs a prompt to compare with."""
+    return [judge for judge in template.evaluation.held_out_rewards if any(arena.prompts) or judge.name != "clip"]
+
+
+def find_missing_download(arena: Arena, templates: ConfigTemplates, on_status: StatusFn) -> str:
+    """Download and load the reward models that a run on the votes needs. Returns the first problem, or nothing."""
+    template = templates.find_for_model("votes", arena.models.model)
+    loaders: dict[str, Callable[[], object]] = {}
+    if template.vote_reward:
+        encoder = str(template.vote_reward.options.get("model") or VOTE_ENCODER)
+        loaders[get_public_name(encoder)] = partial(load_vote_encoder, encoder, device="cpu", dtype="fp32")
+    for judge in _list_judges(arena, template):
+        loaders[judge.reported_name] = partial(build_image_reward, bind_to_run(template, judge), "cpu")
+    with arena.models.device_queue.acquire(on_status):  # loading patches torch for all threads
+        for name, load in loaders.items():
+            on_status(f"Downloading {name}, which training needs", 0.0)
+            try:
+                load()
+            except WeightsError as error:
+                logger.warning("%s", error)
+                return MISSING_DOWNLOAD.format(name=name)
+    return ""
 
 
 def describe_blind_test(arena: Arena) -> str:

@@ -447,7 +447,7 @@ def add_app_options(parser: ArgumentParser) -> None:
     add_rewards(parser)
     parser.add_argument(
         "--prompts",
-        help="prompts to vote on: a file or shapes:bare/8 (default: those of the newest run, or the app's own)",
+        help="prompts to vote on: a file or shapes:bare/8 (default: those of --lora's run, or of the preset)",
     )
     parser.add_argument(
         "--host",

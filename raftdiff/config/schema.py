@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import re
+import unicodedata
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -780,7 +781,8 @@ def check_folder_name(setting: str, name: str) -> None:
     Raises:
         ConfigError: it is not such a name.
     """
-    if not re.fullmatch(r"[\w.-]+", name) or name in (".", ".."):
+    without_marks = "".join(char for char in name if not unicodedata.category(char).startswith("M"))  # as in Thai
+    if not re.fullmatch(r"[\w.-]+", without_marks) or name in (".", ".."):
         raise ConfigError(f"{setting}: {name!r} is not a folder name; use letters, digits, '.', '_' and '-'")
     if name.endswith(".") or re.fullmatch(r"con|prn|aux|nul|com\d|lpt\d", name.partition(".")[0], re.IGNORECASE):
         raise ConfigError(f"{setting}: {name!r} is not a folder name on Windows; choose another")

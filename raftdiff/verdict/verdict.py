@@ -312,7 +312,7 @@ def _summarize(
 
     losses = list_losses(evidence, round)
     clauses = list(losses)
-    if finding.recommendation not in WITHOUT_GAINS:
+    if finding.recommendation not in (*WITHOUT_GAINS, WON_BLIND_TEST):  # the votes overrule the rewards
         gains = list_gains(evidence, round, is_healthy=finding.kind == "healthy")
         clauses = [*gains, *losses, *list_unmoved(evidence, round)]
     clauses = [*describe_share_changes(evidence, round), *clauses]
@@ -323,7 +323,8 @@ def _summarize(
             further.insert(0, "it has no clear gain")
         if further:
             clauses.append(f"{place}, {' and '.join(further)}")
-    return f"{recommendation}: {'; '.join(clauses)}" if clauses else recommendation
+    separator = "; however, " if template == WON_BLIND_TEST else ": "
+    return f"{recommendation}{separator}{'; '.join(clauses)}" if clauses else recommendation
 
 
 def _list_checking_judges(evidence: History, round: int) -> list[str]:

@@ -152,7 +152,8 @@ def format_changes(evidence: History, round: int, names: Sequence[str]) -> str:
         means = [evidence.get_mean(name, 0), evidence.get_mean(name, round)]
         decimals = max(0, 1 - math.floor(math.log10(abs(means[1] - means[0]) or 1)))
         before, after = (np.format_float_positional(np.round(mean, decimals) + 0.0, trim="-") for mean in means)
-        changes.append(f"{name} ({before} to {after})")
+        aim = "; the aim is to lower it" if name in evidence.config.penalties else ""
+        changes.append(f"{name} ({before} to {after}{aim})")
     return ", ".join(changes)
 
 

@@ -428,6 +428,13 @@ def test_journey_stays_under_the_prefix_of_a_proxy(runs, visit, no_estimate, mon
         links = page.eval_on_selector_all("a[href]", "links => links.map(link => link.href)")
         assert [link for link in links if not link.startswith(url)] == []
 
+        with page.context.new_page() as other:  # `visit` would fail on the requests that the login rejects
+            other.goto(url)
+            page.goto("about:blank")
+            other.get_by_role("link", name="Sign out").click()
+            expect(other.get_by_role("button", name="Login")).to_be_visible()
+            assert other.url == url
+
 
 def test_photos_lead_to_a_file(runs, open_empty_app, no_estimate, tmp_path):
     photos = tmp_path / "photos"
@@ -494,7 +501,9 @@ def test_votes_lead_to_a_file_and_a_blind_test(runs, open_empty_app, tmp_path):
     page.keyboard.press("Enter")
     vote_for_red(open_votes(tmp_path, "Anna's reds"), 48)
     vote(page, "ArrowLeft")
+    vote(page, "ArrowUp")
     expect(page.locator("#rd-train-votes")).to_be_disabled()
+    expect(page.locator("#rd-vote-warning")).to_be_hidden()
 
     page.app.restart(page, base=None)
     expect(page.locator("#rd-rater input")).to_have_value("Ada")
@@ -507,8 +516,15 @@ def test_votes_lead_to_a_file_and_a_blind_test(runs, open_empty_app, tmp_path):
     assert {*config.prompts.source, *(config.evaluation.prompts or [])} == {"a red circle", "a red square"}
     assert [vote.rater for vote in read_votes(tmp_path, Path(model))[-2:]] == ["Ada", "Ada"]
 
+    expect(page.locator("#rd-lora")).not_to_contain_text("ties")
+
     page.get_by_role("button", name="Blind test").click()
     expect(page.locator("#rd-vote-progress")).to_contain_text("Blind test: vote on 20 more")
+    expect(page.locator("#rd-pair img")).to_have_count(2)
+    page.click("#rd-undo")
+    expect(page.locator("#rd-vote-progress")).to_contain_text("from before the training")
+    expect(page.locator("[aria-busy=true]")).to_have_count(0)
+    assert len(read_votes(tmp_path, Path(model))) == 51
     vote(page, "ArrowLeft")
     expect(page.locator("#rd-vote-progress")).to_contain_text("vote on 19 more")
     page.click("#rd-vote-details button")

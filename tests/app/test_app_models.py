@@ -9,6 +9,7 @@ import threading
 import zipfile
 from io import BytesIO
 from pathlib import Path
+from typing import Any
 
 import gradio as gr
 import numpy as np
@@ -20,6 +21,7 @@ import raftdiff
 from raftdiff.app.archive import create_archive
 from raftdiff.app.comparison import find_best_by_reward, generate_comparison
 from raftdiff.app.device import Cancelled, DeviceQueue, QueueFullError, SessionRequests
+from raftdiff.app.gallery import Gallery
 from raftdiff.app.messages import format_error
 from raftdiff.app.models import BASE, ImageSettings, LoraFile, ModelManager, ModelVariant
 from raftdiff.app.records import ImageRecord, LoraOrigin
@@ -402,6 +404,21 @@ def test_record_of_each_image_gives_that_image(models, prompt):
         assert list(again.images.values())[-1].png == image.png
 
 
+def test_gallery_knows_an_image_by_its_weights_and_settings(models, tmp_path):
+    gallery = Gallery(tmp_path / "gallery.sqlite")
+    images = [models.generate(make_variant("one"), "a", [0], ImageSettings(steps=steps))[0] for steps in (1, 2)]
+
+    def add(image: int, name: str = "one", weights: str = "0f", **settings: Any) -> str:
+        asked = ComparisonSettings(prompts=("a",), loras=(name,), **settings)
+        record = ImageRecord(settings=asked, origins={name: LoraOrigin(hash=weights)})
+        return gallery.add([(record, images[image])], default_guidance=7.5)[0].id
+
+    first = add(0)
+    assert {add(1), add(0, name="renamed"), add(0, guidance=7.5), add(0, trigger=False)} == {first}
+    assert gallery.read_png(first) == images[0].png
+    assert len({first, add(0, weights="1a"), add(0, guidance=2), add(0, strengths={"one": 0.5})}) == 4
+
+
 @pytest.mark.parametrize(
     ("query", "message"),
     [
@@ -409,13 +426,12 @@ def test_record_of_each_image_gives_that_image(models, prompt):
         ("prompt=a&seed=x", "Seeds: enter a whole number"),
         ("prompt=a&mix=9:one", "Mix: enter a number of 2"),
         ("prompt=" + "a" * 1001, "Prompts: enter at most 1,000 characters for each"),
-        ("prompt=a&" * 2000, "the link is too long"),
         ("prompt=a&width=99999", "Width: enter a number of 2048 or less"),
         ("&".join(f"prompt={i}" for i in range(17)), "Prompts: enter at most 16, not 17"),
         ("prompt=a&lora=b&origin=../x::", "this value is not valid"),
         ("prompt=a&axis=steps", "a grid has two settings"),
     ],
-    ids=range(9),
+    ids=range(8),
 )
 def test_link_with_invalid_settings_is_rejected(query, message):
     with pytest.raises(ConfigError) as raised:

@@ -18,11 +18,13 @@ import gradio as gr
 import numpy as np
 import pytest
 import torch
+from safetensors.torch import save_file
 
 from raftdiff.app import grid
 from raftdiff.app.arena.arena import NUM_BLIND_VOTES, Arena
 from raftdiff.app.arena.votes import PairSide
 from raftdiff.app.comparison import generate_comparison
+from raftdiff.app.gallery import Gallery
 from raftdiff.app.messages import reword
 from raftdiff.app.models import ImageSettings, LoraFile, ModelManager
 from raftdiff.app.origins import restore_record
@@ -31,6 +33,7 @@ from raftdiff.app.runs import RunFolder, RunIndex
 from raftdiff.app.settings import ComparisonSettings, fill_image_settings
 from raftdiff.app.state import AppConfig, AppState, load_app_state
 from raftdiff.app.tabs import pages
+from raftdiff.app.tabs.compare import CompareTab
 from raftdiff.app.tabs.lora import LoraTab
 from raftdiff.app.training.templates import ConfigTemplates
 from raftdiff.app.training.votes import save_blind_test
@@ -516,12 +519,51 @@ def test_uploaded_lora_is_kept_while_it_is_recent_or_in_the_gallery(tab, tmp_pat
     assert not kept.exists()
 
 
+def test_upload_that_does_not_fit_is_not_kept(tab, tmp_path):
+    save_file({"unet.nothing.lora_A.weight": torch.zeros(2, 2)}, tmp_path / "other.safetensors")
+    with pytest.raises(WeightsError):
+        tab.workspace.add_upload(tmp_path / "other.safetensors")
+    assert list(tab.workspace.refresh().loras) == ["first"]
+
+
+@pytest.mark.parametrize("names_lora", [False, True])
+def test_project_without_a_form_takes_from_a_run_only_if_the_options_name_it(copied_runs, runs, names_lora):
+    loras = [str(copied_runs.folder / "first")] if names_lora else []
+    workspace = Workspace(AppConfig(runs=copied_runs.folder, base=str(runs.parent / "model"), loras=loras), "cpu")
+    voting = Voting(workspace, ConfigTemplates(workspace.config, workspace.model))
+    arena = voting.open(voting.find_latest())
+    assert ("a red circle" in arena.prompts) == names_lora
+    assert arena.settings.steps == (2 if names_lora else 20)
+
+
+@pytest.mark.parametrize(("trigger", "prompt"), [(True, "zwx dog, at sea"), (False, "at sea")])
+def test_links_with_triggers_lead_to_the_same_gallery_images(tab, tmp_path, trigger, prompt):
+    workspace = tab.workspace
+    [file] = write_lora(tmp_path / "dog", 0, {"modelspec.trigger_phrase": "zwx dog"}).glob("*.safetensors")
+    compare = CompareTab(workspace, tab.voting.templates, Gallery(tmp_path / "gallery.sqlite"), tmp_path)
+    with gr.Blocks() as page:
+        compare.build(page, gr.Button())
+    request = gr.Request(session_hash="one")
+    settings = ComparisonSettings(prompts=("at sea",), loras=(workspace.add_upload(file),), steps=2, trigger=trigger)
+    list(compare._generate(settings, (), request))
+    images = compare.gallery.list_newest(9)
+    assert [image.prompt for image in images] == [prompt] * 2
+    for image in images:
+        record = compare._open(request, f"?{image.query}", "")[compare.pending]
+        list(compare._generate_pending(record, request))
+    assert {image.id for image in compare.gallery.list_newest(9)} == {image.id for image in images}
+
+    with pytest.raises(ConfigError, match="shorten it by 9 characters"):
+        list(compare._generate(settings.model_copy(update={"prompts": ("a" * 1000,), "trigger": True}), (), request))
+
+
 def test_first_project_adopts_the_runs_on_earlier_votes(copied_runs, runs, tab):
     votes = {"algorithm": {"name": "dpo", "options": {"source": "offline"}}, "data": {"path": "votes.parquet"}}
     config = run_config(copied_runs.folder, "first", runs.parent / "model", **votes)
     config.paths.config.write_text(dump_saved_config(config))
     assert tab.voting.open(tab.voting.find_latest()).current_model.name == "first"
-    assert tab.voting.open(tab.voting.start("another taste", [])).current_model.name == "base"
+    project = tab.voting.start("another taste", config, [], ImageSettings())
+    assert tab.voting.open(project).current_model.name == "base"
     assert tab.voting.continue_from(copied_runs.open("first")).name == "first"
 
 

@@ -19,7 +19,7 @@ import threading
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote, urljoin, urlsplit
 
 import gradio as gr
 import pytest
@@ -39,6 +39,7 @@ from raftdiff.app.security import (
     FAILED_LOGIN_DELAY_S,
     MAX_PENDING_LOGINS,
     MAX_REQUEST_BYTES,
+    SIGN_OUT,
     UPLOADS,
     SecurityMiddleware,
     is_allowed_route,
@@ -53,8 +54,9 @@ from raftdiff.app.voting import Voting
 from raftdiff.app.workspace import Workspace
 from raftdiff.core.errors import ConfigError, StorageError
 from raftdiff.runtime.processes.interrupts import Interrupted
+from support.proxy import serve_proxy
 from support.timeouts import HANG_TIMEOUT_S
-from support.tiny_app import make_run, read_votes, save_model, serve_app
+from support.tiny_app import find_free_port, make_run, read_votes, save_model, serve_app
 
 pytestmark = pytest.mark.integration
 
@@ -320,6 +322,31 @@ def test_content_is_hidden_before_login(runs, monkeypatch):
         assert Client(url, auth=("someone", "long-enough"), verbose=False).predict(api_name="/models")["loras"] == [
             "first"
         ]
+
+
+@pytest.mark.parametrize("strips_prefix", [True, False])
+def test_login_and_sign_out_stay_under_the_root_path_of_a_proxy(runs, monkeypatch, strips_prefix):
+    monkeypatch.setenv("RAFTDIFF_APP_LOGIN", "someone:long-enough")
+    monkeypatch.setenv("GRADIO_ROOT_PATH", "/proxy/app")
+    port = find_free_port()
+    with (
+        serve_app(runs, base=str(runs.parent / "model"), allow_hosts=[f"127.0.0.1:{port}"]) as target,
+        serve_proxy(port, urlsplit(target).netloc, "/proxy/app", strips_prefix=strips_prefix) as url,
+    ):
+
+        def log_in() -> dict[str, str | None]:
+            form = {"Content-Type": "application/x-www-form-urlencoded"}
+            _, headers, _ = request(url, "POST", "/proxy/app/login", form, b"username=someone&password=long-enough")
+            return {"Cookie": headers["set-cookie"].partition(";")[0]}
+
+        def download(cookie: dict[str, str | None]) -> int:
+            return request(url, "GET", f"/proxy/app{DOWNLOAD}?run=first", cookie)[0]
+
+        mine, other = log_in(), log_in()
+        assert (download({}), download(mine)) == (401, 200)
+        _, headers, _ = request(url, "GET", f"/proxy/app{SIGN_OUT}", mine)
+        assert urljoin(f"{url}sign-out", headers["location"]) == url
+        assert (download(mine), download(other)) == (401, 200)
 
 
 # ------------------------------------------------------------------------------------------------ paths and files

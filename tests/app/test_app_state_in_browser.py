@@ -7,7 +7,6 @@ import shutil
 import tarfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -20,12 +19,15 @@ from raftdiff.storage.manifests import publish_folder
 from support.browser import (
     NARROW,
     choose,
+    click_star,
     expand_section,
     expect,
     generate,
     open_tab,
+    read_images,
     set_number,
     slow_generation,
+    start_project,
     vote,
 )
 from support.tiny_app import (
@@ -66,15 +68,6 @@ def app(runs) -> Iterator[RestartableApp]:
 
 
 # ------------------------------------------------------------------------------------------------ votes
-
-
-def start_project(page: Any, name: str) -> None:
-    open_tab(page, "New LoRA")
-    page.get_by_role("radio", name="My votes").click()
-    page.get_by_role("textbox", name="Name of the LoRA").fill(name)
-    page.click("#rd-begin")
-    expect(page.locator("#rd-projects [aria-current=true]")).to_contain_text(name)
-    expect(page.locator("#rd-pair img")).to_have_count(2)
 
 
 def list_votes(runs: Path, project: str) -> list[tuple[str, str]]:
@@ -210,16 +203,6 @@ def test_compare_and_vote_wait_while_the_gpu_trains(app, runs, visit, monkeypatc
 
 
 # ------------------------------------------------------------------------------------------------ images
-
-
-def read_images(page: Any) -> list[str]:
-    page.wait_for_selector("#rd-compare-status .done")
-    return [image.get_attribute("src") for image in page.locator("#rd-board img").all()]
-
-
-def click_star(star: Any) -> None:
-    star.click()
-    expect(star).to_have_attribute("aria-pressed", "true")
 
 
 def test_favorites_and_links_give_the_same_images_after_a_restart(app, visit):
@@ -386,7 +369,7 @@ def test_draft_belongs_to_its_browser_and_errors_name_its_fields(app, runs, visi
     page.get_by_role("textbox", name="Training steps per round").fill("few")
     expect(page.locator("#rd-plan")).to_contain_text("Training steps per round: enter a whole number")
     page.locator("#rd-photos textarea").first.fill("still typing")
-    while not any("still typing" in file.read_text() for file in runs.glob(".drafts/*/form.json")):
+    while not any("still typing" in file.read_text() for file in runs.glob(".drafts/*/*.json")):
         page.wait_for_timeout(100)
     page.reload()
     expect(page.locator("#rd-photos textarea").first).to_have_value("still typing")

@@ -25,13 +25,14 @@ from safetensors.torch import save_file
 from raftdiff.app.arena.arena import Arena
 from raftdiff.app.arena.votes import PairSide
 from raftdiff.app.gallery import Gallery
-from raftdiff.app.messages import reword_advice
+from raftdiff.app.messages import reword, reword_advice
 from raftdiff.app.models import ImageSettings
 from raftdiff.app.runs import RunIndex
 from raftdiff.app.state import AppConfig
 from raftdiff.app.tabs.compare import CompareTab
 from raftdiff.app.tabs.start import StartTab
 from raftdiff.app.tabs.vote import VoteTab
+from raftdiff.app.training.drafts import DraftStore
 from raftdiff.app.training.estimate import Estimate
 from raftdiff.app.training.form import JUDGE, NO_TRIGGER
 from raftdiff.app.training.queue import TrainingQueue
@@ -39,13 +40,15 @@ from raftdiff.app.training.templates import ConfigTemplates, get_goal
 from raftdiff.app.voting import Voting
 from raftdiff.app.workspace import Workspace
 from raftdiff.assembly.resolve import resolve
-from raftdiff.config.loading import PRESETS_DIR, dump_saved_config, load_config, load_preset
+from raftdiff.config.loading import PRESETS_DIR, dump_config, dump_saved_config, load_config, load_preset
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError, RaftdiffError
 from raftdiff.data.references import load_references
+from raftdiff.storage.files import write_file
 from raftdiff.verdict.advice import format_settings, suggest_milder_run, suggest_more_training
-from support.references import BLUE, RED, read_training_captions, write_examples
+from support.references import BLUE, RED, read_training_captions, save_tiny_dino, write_examples
 from support.tiny_app import replace_processes, save_model, vote_for_red, write_lora
+from support.tiny_runs import make_tiny_config
 
 
 def open_form(folder: Path, **options: Any) -> StartTab:
@@ -141,9 +144,11 @@ def test_folded_sections_name_what_they_hold(tab):
         ("aux.v2", "lora-aux.v2"),
         ("\N{DOG}", "lora"),
         ("1984", "1984"),
+        ("น้ำตาล สีเข้ม", "น้ำตาล-สีเข้ม"),
+        ("मेरी बिल्ली \N{HEAVY BLACK HEART}\N{VARIATION SELECTOR-16}", "मेरी-बिल्ली"),
         ("猫" * 100, "猫" * 50),
     ],
-    ids=range(8),
+    ids=range(10),
 )
 def test_any_name_becomes_a_folder_name(tab, typed, name):
     assert tab._read_form(fill(tab, name=typed)).name == name
@@ -152,7 +157,9 @@ def test_any_name_becomes_a_folder_name(tab, typed, name):
 @pytest.mark.parametrize("suggest", [suggest_milder_run, suggest_more_training])
 def test_setting_that_advice_names_reaches_the_run(tab, suggest):
     [(key, value)] = suggest(resolve(tab._read_form(fill(tab))), []).items()
-    advice = reword_advice(f"Start a new run with {format_settings({key: value})}.", is_from_votes=False)
+    advice = reword_advice(
+        f"Start a new run with {format_settings({key: value})}.", is_from_votes=False, buttons=["improve"]
+    )
     label, text = re.search("“(.*?)” set to ([0-9.]*[0-9])", advice).groups()
     [field] = [field for field in tab.settings.values() if field.label == label]
     changed = tab._read_form(fill(tab) | {field: text}).model_dump()
@@ -169,7 +176,56 @@ def test_setting_that_advice_names_reaches_the_run(tab, suggest):
     ],
 )
 def test_advice_names_the_controls_of_the_page(advice, is_from_votes, expected):
-    assert expected in reword_advice(advice, is_from_votes=is_from_votes)
+    assert expected in reword_advice(advice, is_from_votes=is_from_votes, buttons=["improve"])
+
+
+@pytest.mark.parametrize(
+    ("buttons", "expected"),
+    [
+        (["improve"], "Continue it with “Keep improving”."),
+        (["resume"], "The run has not finished, so this may still change: click “Resume”."),
+        (["stop"], ""),
+        ([], "Continue it with `raftdiff resume a`."),
+    ],
+)
+def test_advice_names_only_buttons_that_the_page_has(buttons, expected):
+    advice = "Continue it with `raftdiff resume /my/runs/a`. See docs/recipe.md#no-gain."
+    assert reword_advice(advice, is_from_votes=False, buttons=buttons) == expected
+
+
+@pytest.mark.parametrize(
+    ("message", "expected"),
+    [
+        ("runs/.training/a/votes.parquet: 1 tie", "votes.parquet: 1 tie"),
+        ("in other prompts too (docs/example-images.md#other-prompts).", "in other prompts too."),
+        ("it has no examples; docs/data.md shows the forms", "it has no examples"),
+    ],
+)
+def test_messages_name_no_internal_folder_and_no_file_of_the_manual(message, expected):
+    assert reword(message) == expected
+
+
+def test_weights_may_have_a_decimal_comma(tab):
+    config = tab._read_form(fill(tab, reward="clip", weights="clip=0,5, jpeg=-1,25,brightness"))
+    assert [reward.weight for reward in config.rewards] == [0.5, -1.25, 1]
+
+
+def test_names_that_lead_to_one_folder_are_both_accepted(tmp_path):
+    tab = open_form(tmp_path)
+    tab.workspace.queue.add(tab._read_form(fill(tab, name="Dark & moody")))
+    assert tab._read_form(fill(tab, name="Dark, moody")).name == "Dark-moody-2"
+
+
+def test_drafts_of_earlier_versions_open_and_old_ones_expire_with_their_photos(tmp_path):
+    folder = tmp_path / "runs" / ".drafts" / "browser"
+    for name, photo in (("form", "a/0.png"), ("old", "b/1.png")):  # 0.9.0 has stored form.json
+        write_file(folder / photo, b"photo")
+        write_file(folder / f"{name}.json", json.dumps({"texts": {"name": name}, "files": {"liked": [photo]}}).encode())
+    os.utime(folder / "old.json", (0, 0))
+    _, draft = DraftStore(tmp_path / "runs", tmp_path / "uploads").load("browser", ["old"])
+    assert draft.texts == {"name": "form"}
+    assert draft.files["liked"][0].read_bytes() == b"photo"
+    assert sorted(path.name for path in folder.iterdir()) == ["a", "form.json"]
 
 
 @pytest.mark.parametrize(("algorithm", "is_used"), [("recommended", False), ("sft", False), ("raft", True)])
@@ -453,9 +509,13 @@ def open_vote_tab(config: AppConfig) -> VoteTab:
 @pytest.fixture
 def voting(tmp_path) -> VoteTab:
     tab = open_vote_tab(AppConfig(runs=tmp_path / "runs", base=str(save_model(tmp_path / "model"))))
-    tab.workspace.defaults = tab.workspace.defaults.model_copy(update={"steps": 3, "guidance": 2.0})
-    tab.voting.start("votes", [f"picture {index}" for index in range(30)])
+    start_project(tab, "votes", [f"picture {index}" for index in range(30)])
     return tab
+
+
+def start_project(tab: VoteTab, name: str, prompts: list[str]) -> None:
+    template = tab.voting.templates.find_for_model("votes", tab.workspace.model)
+    tab.voting.start(name, template, prompts, ImageSettings(steps=3, guidance=2.0))
 
 
 def open_arena(tab: VoteTab) -> Arena:
@@ -488,8 +548,9 @@ def test_migrated_project_gets_the_prompts_that_were_voted_on(voting, were_typed
     votes = voting.voting.get_votes(project)
     prompt = "a typed prompt" if were_typed else workspace.prompts[3]
     side = PairSide(model="base", seed=0, scores={}, png=b"")
-    votes.record(votes.issue(prompt, side, side, {}).token, "left")
+    votes.record(votes.issue(prompt, side, side, {"steps": 5}).token, "left")
     assert open_arena(voting).prompts == ([prompt] if were_typed else workspace.prompts)
+    assert open_arena(voting).settings == ImageSettings(steps=5)
 
 
 @pytest.mark.integration
@@ -545,7 +606,7 @@ def test_further_votes_continue_the_lora_and_test_it_against_its_predecessor(vot
 
 @pytest.mark.integration
 def test_votes_on_a_single_prompt_take_more_seeds(voting):
-    voting.voting.start("foxes", ["a fox"])
+    start_project(voting, "foxes", ["a fox"])
     vote_for_red(open_arena(voting).votes, 50)
     config = train_on_votes(voting)
     assert (config.sampling.samples_per_prompt, config.evaluation.seeds_per_prompt) == (32, 16)
@@ -586,6 +647,45 @@ def test_model_is_not_loaded_onto_a_gpu_that_trains(voting, tmp_path, monkeypatc
     workspace.queue.stop("busy")
     with pytest.raises(ModelLoad):
         workspace.load()
+
+
+@pytest.mark.integration
+def test_vote_counts_while_a_run_holds_the_gpu_and_can_be_undone_afterwards(voting, tmp_path):
+    workspace = voting.workspace
+    project = voting.voting.find_latest()
+    token = open_arena(voting).generate_pair().token
+    votes = voting.voting.get_votes(project)
+    workspace.device = "mps"
+    workspace.queue.add(RunConfig(name="busy", output=str(tmp_path)))
+    workspace.make_room_for_training()
+
+    *_, shown = voting._vote("left", project.id, token, "", make_request())
+    assert "GPU is training" in shown[voting.pair]
+    *_, shown = voting._undo(project.id, "", "", make_request())
+    assert "when the run has ended" in shown[voting.progress]
+    assert [vote.token for vote in votes.all()] == [token]
+
+    workspace.queue.stop("busy")
+    workspace.device = "cpu"
+    *_, shown = voting._undo(project.id, "", "", make_request())
+    assert token in shown[voting.pair]
+    assert votes.all() == []
+
+
+@pytest.mark.integration
+def test_training_is_refused_until_its_download_is_there(tmp_path):
+    model = str(save_model(tmp_path / "model"))
+    reward = {"name": "preference", "options": {"model": str(tmp_path / "dino")}}
+    file = tmp_path / "votes.yaml"
+    file.write_text(dump_config(make_tiny_config(tmp_path, model=model, data="votes.parquet", rewards=[reward])))
+    tab = open_vote_tab(AppConfig(runs=tmp_path / "runs", base=model, configs=[file]))
+    *_, shown = tab._open("", "", "", make_request())
+    assert "Training needs the model dino" in shown[tab.download_warning]
+    vote_for_red(open_arena(tab).votes, 50)
+    with pytest.raises(ConfigError, match="Training needs the model dino"):
+        train_on_votes(tab)
+    save_tiny_dino(tmp_path / "dino")
+    assert train_on_votes(tab).name == "votes"
 
 
 @pytest.mark.integration

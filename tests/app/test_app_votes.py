@@ -98,6 +98,15 @@ def test_raters_share_pairs_and_vote_once(votes):
     ]
 
 
+def test_rater_gets_no_pair_that_they_may_have_voted_on_under_another_name(votes):
+    anonymous, named = issue(votes), issue(votes)
+    votes.record(anonymous.token, "left", browser="phone")
+    votes.record(named.token, "left", "Ad", browser="laptop")
+    assert votes.next_unrated_pair("Ada", "laptop") is None
+    assert votes.find_open_pair(named.token, "Ada", "laptop") is None
+    assert votes.next_unrated_pair("Ben", "tablet") == named
+
+
 def test_votes_of_other_processes_are_read_once(votes):
     votes.record(issue(votes).token, "left")
     [first] = votes.all()
@@ -458,7 +467,7 @@ def take_blind_test(tmp_path, votes, num_prompts: int, num_losses: int) -> Arena
     for index in range(20):
         pair = arena.generate_pair()
         winner = "base" if index < num_losses else "votes"
-        votes.record(pair.token, "left" if pair.left.model.startswith(winner) else "right")
+        votes.record(pair.token, "left" if pair.left.model.startswith(winner) else "right", "Ada")
     return arena
 
 

@@ -87,3 +87,23 @@ def vote(page: Any, key: str) -> str:
     expect(page.locator("[aria-busy=true]")).to_have_count(0)
     expect(left).not_to_have_attribute("src", image)
     return image
+
+
+def start_project(page: Any, name: str, steps: str = "2") -> None:
+    open_tab(page, "New LoRA")
+    page.get_by_role("radio", name="My votes").click()
+    page.get_by_role("textbox", name="Name of the LoRA").fill(name)
+    page.locator("#rd-for-votes").get_by_role("textbox", name="Steps").fill(steps)
+    page.click("#rd-begin")
+    expect(page.locator("#rd-projects [aria-current=true]")).to_contain_text(name)
+    expect(page.locator("#rd-pair img")).to_have_count(2)
+
+
+def read_images(page: Any) -> list[str]:
+    page.wait_for_selector("#rd-compare-status .done")
+    return [image.get_attribute("src") for image in page.locator("#rd-board img").all()]
+
+
+def click_star(star: Any) -> None:
+    star.click()
+    expect(star).to_have_attribute("aria-pressed", "true")

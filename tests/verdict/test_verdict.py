@@ -291,6 +291,19 @@ def test_blind_votes_on_the_exported_round_decide(outcome, round, kind, start):
     assert ("Vote blind" in verdict.advice) == (kind == "inconclusive")
 
 
+def test_rewards_do_not_contradict_a_won_blind_test():
+    run = SimulatedRun({"preference": 1.0}).add(preference=0).add(preference=0)
+    verdict = compute_run_verdict(run.config, run.reports, BlindTest(round=1, wins=18, losses=0, outcome="better"))
+    assert verdict.summary == "Use this LoRA, because you preferred it in blind votes."
+
+
+def test_change_of_a_penalty_names_its_aim():
+    run = SimulatedRun({"brightness": -1.0}).add(brightness=3).add(brightness=1)
+    assert (
+        "Better: brightness (3 to 1; the aim is to lower it)." in compute_run_verdict(run.config, run.reports).message
+    )
+
+
 @pytest.mark.parametrize(("right", "count", "kind"), [(13, 25, "inconclusive"), (208, 400, "unimproved")])
 def test_only_many_random_votes_rule_out_a_gain(right, count, kind):
     verdict = SimulatedRun({}).add(right_pairs=(0, count)).add(right_pairs=(right, count)).verdict

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import gradio as gr
 
+from raftdiff.app.arena.arena import Arena
 from raftdiff.app.arena.leaderboard import compute_agreements, compute_standings
 from raftdiff.app.training.votes import save_blind_test
 from raftdiff.config.loading import validate_settings
@@ -22,6 +23,9 @@ from .workspace import Workspace
 def add_endpoints(workspace: Workspace, voting: Voting) -> None:
     """Register the public endpoints, which use the selected model and its last project. Call it inside `gr.Blocks`."""
 
+    def get_arena() -> Arena:
+        return voting.get_arena(voting.find_latest(), ranks_loras=True)  # which fills the leaderboard
+
     def list_models() -> dict:
         """List the base model, the LoRAs and the rewards."""
         models = workspace.refresh()
@@ -37,14 +41,14 @@ def add_endpoints(workspace: Workspace, voting: Voting) -> None:
 
     def pair() -> dict:
         """Return a blind pair of images, and the token to vote on it."""
-        arena = voting.get_arena(voting.find_latest())
+        arena = get_arena()
         issued = arena.next_pair() or arena.generate_pair()
         images = {"left": to_data_url(issued.left.png), "right": to_data_url(issued.right.png)}
         return {"token": issued.token, "prompt": issued.prompt, **images}
 
     def vote(token: str, choice: str) -> dict:
         """Vote `left`, `right`, `tie` or `bad` on a pair. Returns the model and the scores of each side."""
-        arena = voting.get_arena(voting.find_latest())
+        arena = get_arena()
         recorded = arena.votes.record(token, choice)
         save_blind_test(arena)
         return {
@@ -55,7 +59,7 @@ def add_endpoints(workspace: Workspace, voting: Voting) -> None:
 
     def leaderboard() -> dict:
         """Return the standings of the models, and how often each reward agrees with the votes."""
-        arena = voting.get_arena(voting.find_latest())
+        arena = get_arena()
         votes = arena.votes.all()
         standings = compute_standings(votes, arena.models.compute_id(ModelVariant(name=BASE)))
         agreements = compute_agreements(votes, arena.models.penalties)

@@ -33,6 +33,8 @@ from .settings import MIX, ComparisonSettings, escape_prompt, get_image_settings
 DEFAULT_MODEL = "shapes"
 DEFAULT_PROMPTS = "packaged:train"  # for the arena
 MAX_LORAS = 8  # loaded from the runs folder, newest first
+# These change the images or the training of a model, but neither its weights nor how they fit on this machine.
+MODEL_OPTIONS = ("scheduler", "height", "width", "negative_prompt", "call_kwargs", "training_adapter")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -92,7 +94,11 @@ class AppState:
 
 
 def load_app_state(
-    config: AppConfig, runs: RunIndex, device: str = "cpu", template: RunConfig | None = None
+    config: AppConfig,
+    runs: RunIndex,
+    device: str = "cpu",
+    template: RunConfig | None = None,
+    model: ModelConfig | None = None,
 ) -> AppState:
     """Resolve the base model, LoRAs and prompts, and load the rewards.
 
@@ -100,7 +106,8 @@ def load_app_state(
         config: the options of the app.
         runs: the existing runs, which provide defaults for the options that are not set.
         device: the device of the reward models.
-        template: has the model to use instead of `config.base` and `config.loras`, and its sampling settings.
+        template: has the sampling settings of a `model` that replaces the one of `config.base` and `config.loras`.
+        model: the selected model. Defaults to the one of `config`.
 
     Raises:
         ConfigError: the base model is a language model.
@@ -113,11 +120,12 @@ def load_app_state(
     if config.loras and template is None:
         requested = [_find_lora(Path(path), config.round) for path in config.loras]
         source_runs = [run for _, run in requested if run is not None]
-        model = _choose_model(config.base, source_runs)
+        model = model or _choose_model(config.base, source_runs)
         files = [file for file, _ in requested]
     else:
         finished_runs = [run for run in runs.iter_readable(warnings) if run.lora]
-        model = template.model if template else _choose_model(config.base or DEFAULT_MODEL, finished_runs)
+        plain_runs = [run for run in finished_runs if not (run.config.model.loras or run.config.model.embeddings)]
+        model = model or _choose_model(config.base or DEFAULT_MODEL, plain_runs)
         source_runs = [run for run in finished_runs if is_same_model(run.config.model, model)]
         files = [LoraFile(name=run.name, path=run.paths.lora) for run in source_runs[:MAX_LORAS]]
     if model.modality != "image":
@@ -219,6 +227,11 @@ def is_same_model(first: ModelConfig, second: ModelConfig) -> bool:
     """Return whether two models have the same weights, including the VAE, LoRAs and textual inversions."""
     # The paths are compared separately, because different strings can name the same folder.
     return first.base == second.base.model_copy(update={"path": first.path}) and is_same_path(first.path, second.path)
+
+
+def copy_model_options(model: ModelConfig, source: ModelConfig) -> ModelConfig:
+    """Return a model with the `MODEL_OPTIONS` of another."""
+    return model.model_copy(update={name: getattr(source, name) for name in MODEL_OPTIONS})
 
 
 def _choose_prompts(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
@@ -19,16 +20,22 @@ from raftdiff.app.training.votes import make_vote_run
 from raftdiff.assembly.prompts import inspect_pipeline, load_model_prompts
 from raftdiff.config.loading import validate_settings
 from raftdiff.config.schema import ModelConfig, RunConfig
-from raftdiff.core.errors import ConfigError
+from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.layout import RunPaths
 
 from .models import BASE, ImageSettings, ModelManager
 from .runs import RunFolder
 from .settings import get_image_settings
-from .state import is_same_model, is_same_path
+from .state import DEFAULT_PROMPTS, copy_model_options, is_same_model, is_same_path
 from .workspace import Workspace
 
 FIRST_NAME = "votes"  # of a project that was started without the form
+NEEDS_IMAGES = "This model needs input images. Start the app with --prompts and a file of prompts that have them."
+NEEDS_CLASSES = "This model takes class names. Type them as the prompts, under New LoRA and “My votes”."
+
+
+class MissingPromptsError(ConfigError):
+    """The model takes more than texts, and nobody has chosen its prompts."""
 
 
 class Voting:
@@ -63,10 +70,12 @@ class Voting:
 
         Raises:
             ConfigError: another project has this name.
+            MissingPromptsError: the model needs prompts that no template has.
         """
         if any(_normalize_name(project.name) == _normalize_name(name) for project in self.projects.all()):
             raise ConfigError(f"There is already a project named “{name}”. Continue it under Vote, or rename this one.")
         model = self.workspace.model
+        self._check_input_images(model)
         prompts = tuple(prompts) or self._load_template_prompts(template)
         setup = ProjectSetup(model=model, prompts=prompts, settings=settings, ranks_loras=False)
         return self.projects.create(name, model.path, setup)
@@ -79,7 +88,7 @@ class Voting:
         project = project or next((project for project in projects if project.setup is None), None)
         if project is None:
             settings = get_image_settings(run.config)
-            setup = ProjectSetup(model=self.workspace.model, prompts=_list_prompts(run), settings=settings)
+            setup = ProjectSetup(model=self.workspace.model, prompts=_load_prompts(run), settings=settings)
             return self.projects.create(run.name, setup.model.path, setup, [run.name])
         project = replace(project, runs=[*(name for name in project.runs if name != run.name), run.name])
         self.projects.save(project)
@@ -105,20 +114,24 @@ class Voting:
                 return projects[0]
             return self.projects.create(self.make_unique_name(FIRST_NAME), workspace.model.path)
 
-    def open(self, project: Project) -> Arena:
+    def open(self, project: Project, *, ranks_loras: bool = False) -> Arena:
         """Load the model of a project and its newest LoRA, and return its arena. Callers must not keep that.
+
+        Args:
+            project: the project.
+            ranks_loras: if it has no setup yet, whether it compares the model's LoRAs even without `--lora`.
 
         Raises:
             DeviceBusyError: a run needs the GPU.
+            MissingPromptsError: it has no prompts yet, and the model needs some that no template has.
             RaftdiffError: the model cannot be selected or loaded.
         """
         workspace = self.workspace
         with workspace.lock:
-            if not self._has_selected_model(project):
-                model = project.setup.model if project.setup else ModelConfig(path=project.base)
-                workspace.select(self.templates.find_for_model("reward", model))
+            project = self.projects.get(project.id)
+            workspace.select(self.templates.find_for_model("reward", self._choose_model(project)))
             models = workspace.refresh()
-            project = self._complete(self.projects.get(project.id))
+            project = self._complete(project, ranks_loras or workspace.has_named_loras)
             self.projects.save(project)
             assert project.setup and project.setup.settings
             current, predecessor = self._find_loras(project, models)
@@ -135,9 +148,9 @@ class Voting:
                 )
             return arena
 
-    def get_arena(self, project: Project) -> Arena:
+    def get_arena(self, project: Project, *, ranks_loras: bool = False) -> Arena:
         """Like `open`, but without looking for new LoRAs if the project is open already."""
-        return self.workspace.arenas.get(project.id) or self.open(project)
+        return self.workspace.arenas.get(project.id) or self.open(project, ranks_loras=ranks_loras)
 
     def train(self, project_id: str) -> str:
         """Queue a run on the votes of a project, unless one is under way, and return its name. See `make_vote_run`."""
@@ -159,9 +172,23 @@ class Voting:
             return is_same_path(project.base, self.workspace.model.path)
         return is_same_model(project.setup.model, self.workspace.model)
 
-    def _complete(self, project: Project) -> Project:
+    def _choose_model(self, project: Project) -> ModelConfig:
+        """Return the model of a project. A new one does not keep the options of a run that was tried before."""
+        if project.setup:
+            return project.setup.model
+        if not self._has_selected_model(project):
+            return ModelConfig(path=project.base)
+        model = self.workspace.model
+        if self.get_votes(project).all() or self.workspace.has_named_loras:
+            return model
+        return copy_model_options(model, self.templates.get_default_model(model))
+
+    def _complete(self, project: Project, ranks_loras: bool) -> Project:
         """Fill in what a project has left to the loaded model. One without a setup adopts the earlier runs on votes."""
-        setup = project.setup or ProjectSetup(model=self.workspace.model)
+        setup = project.setup
+        if setup is None:  # if it has votes, it is from a version in which all projects compared the LoRAs
+            ranks_loras = ranks_loras or bool(self.get_votes(project).all())
+            setup = ProjectSetup(model=self.workspace.model, ranks_loras=ranks_loras)
         if setup.prompts and setup.settings:
             return project
         changes = {"prompts": self._choose_prompts(project), "settings": self._choose_settings(project)}
@@ -176,14 +203,24 @@ class Voting:
         runs = self.workspace.list_finished_runs()
         return [run for run in runs if get_goal(run.config) == "votes" and run.name not in owned]
 
+    def _check_input_images(self, model: ModelConfig) -> bool:
+        """Return whether a model needs input images. Raises MissingPromptsError if the app's options have none."""
+        signature = inspect_pipeline(model, None)
+        needs_images = bool(signature and signature.required_images)
+        if needs_images and not (self.workspace.config.prompts or self.workspace.has_named_loras):
+            raise MissingPromptsError(NEEDS_IMAGES)
+        return needs_images
+
     def _load_template_prompts(self, template: RunConfig) -> tuple[str, ...]:
-        """Return the prompts of a template, or none if `--prompts` replaces them or the model takes more than texts."""
-        signature = inspect_pipeline(template.model, None)
-        takes_other_inputs = signature and (signature.conditioning != "text" or signature.required_images)
-        if self.workspace.config.prompts or takes_other_inputs:
+        """Return the prompts of a template, or none if the app's options have them. Raises MissingPromptsError."""
+        if self.workspace.config.prompts or self._check_input_images(template.model):
             return ()
-        prompts = load_model_prompts(template.prompts.source, template.model)
-        return () if any(prompt.input_images for prompt in prompts) else tuple(prompt.text for prompt in prompts)
+        signature = inspect_pipeline(template.model, None)
+        if signature and signature.conditioning != "text" and template.prompts.source == DEFAULT_PROMPTS:
+            if signature.conditioning == "class":
+                raise MissingPromptsError(NEEDS_CLASSES)
+            return ("",)
+        return tuple(prompt.text for prompt in load_model_prompts(template.prompts.source, template.model))
 
     def _choose_settings(self, project: Project) -> ImageSettings:
         """Return the settings of a project, or else those of its votes, of the runs of `--lora`, or of the preset."""
@@ -200,14 +237,12 @@ class Voting:
         if project.setup and project.setup.prompts:
             return project.setup.prompts
         workspace = self.workspace
-        template = self.templates.find_for_model("votes", workspace.model)
-        of_template = () if workspace.has_named_loras else self._load_template_prompts(template)
-        defaults = of_template or tuple(workspace.prompts)
-        if project.setup:
-            return defaults
+        defaults = tuple(workspace.prompts)
         used = [vote.prompt for vote in self.get_votes(project).all()]
-        if not workspace.config.prompts:
+        if not (project.setup or workspace.config.prompts):
             used += [text for run in self._list_unowned_runs(project)[:1] for text in _list_prompts(run)]
+        if not (used or workspace.has_named_loras):
+            return self._load_template_prompts(self.templates.find_for_model("votes", workspace.model)) or defaults
         is_default = all(text.endswith(defaults) for text in used)  # a trigger may stand in front
         return defaults if is_default else tuple(dict.fromkeys(used))
 
@@ -227,6 +262,15 @@ class Voting:
 def _normalize_name(name: str) -> str:
     """Return a name without the differences that a page does not show."""
     return " ".join(unicodedata.normalize("NFC", name).split())
+
+
+def _load_prompts(run: RunFolder) -> tuple[str, ...]:
+    """Return the prompts of a run, also those of a file. There are none if that is gone."""
+    if listed := _list_prompts(run):
+        return listed
+    with suppress(DataError, OSError):
+        return tuple(prompt.text for prompt in load_model_prompts(run.config.prompts.source, run.config.model))
+    return ()
 
 
 def _list_prompts(run: RunFolder) -> tuple[str, ...]:

@@ -21,7 +21,7 @@ from .device import DeviceQueue
 from .lora_uploads import LoraUploads
 from .models import LoraFile, ModelManager
 from .runs import RunFolder, RunIndex
-from .state import AppConfig, deduplicate_name, is_same_model, load_app_state
+from .state import AppConfig, AppState, copy_model_options, deduplicate_name, is_same_model, load_app_state
 
 
 class DeviceBusyError(ConfigError):
@@ -57,11 +57,11 @@ class Workspace:
         """By the id of their project. They hold the model, so `unload` drops them."""
         self.warnings: list[str] = []
         self._models: ModelManager | None = None
-        if self._is_gpu_reserved():
-            self.model = load_app_state(config, self.runs).model
-        else:
-            self._models = self._load_models()
-        self._first_model = self.model
+        is_gpu_reserved = self._is_gpu_reserved()
+        state = load_app_state(config, self.runs, "cpu" if is_gpu_reserved else device)
+        self.model = self._first_model = state.model
+        if not is_gpu_reserved:
+            self._models = self._load_models(state)
 
     @property
     def has_named_loras(self) -> bool:
@@ -74,17 +74,28 @@ class Workspace:
         return list(dict.fromkeys([*self.queue.list_active(), *self.runs.names(), *unstarted]))
 
     def select(self, config: RunConfig) -> None:
-        """Select the model of a run or a template, if it makes images. Raises ConfigError if that is not allowed."""
-        if config.model.modality != "image" or is_same_model(config.model, self.model):
+        """Select the model of a run or a template, if it makes images, with its size, negative prompt and the like.
+
+        Raises:
+            ConfigError: the app may not load other weights.
+        """
+        if config.model.modality != "image":
             return
-        if not self.config.can_train:
+        if not (self.config.can_train or is_same_model(config.model, self.model)):
             raise ConfigError(f"this app only loads {self.model.path}; restart it with another --base")
         with self.lock, open_run(config) as saved:
-            self.unload()
-            self.model = saved.config.model
-            self._template = None if is_same_model(self.model, self._first_model) else saved.config
-            self._added_loras = {}
-            self.has_chosen_model = True
+            model = saved.config.model
+            if is_same_model(model, self.model):  # it keeps its quantization, with which it fits on this machine
+                model = copy_model_options(self.model, model)
+            else:
+                is_first = is_same_model(model, self._first_model)
+                model = copy_model_options(self._first_model, model) if is_first else model
+                self._template = None if is_first else saved.config
+                self._added_loras = {}
+                self.has_chosen_model = True
+            if model != self.model:
+                self.unload()
+                self.model = model
 
     def load(self) -> ModelManager:
         """Return the selected model, which is loaded if needed. Callers must not keep it.
@@ -103,7 +114,8 @@ class Workspace:
                     raise DeviceBusyError("The GPU is training. Come back when the run ends, or stop it in My LoRAs.")
                 gr.Progress()(0.0, desc=f"Loading {get_public_name(self.model.path)}")
                 gc.collect()  # a canceled request may have held the previous model during `unload`
-                self._models = self._load_models()
+                state = load_app_state(self.config, self.runs, self.device, self._template, self.model)
+                self._models = self._load_models(state)
             models = self._models
             for run in self.list_finished_runs():
                 if not models.find_lora_name(run.paths.lora):
@@ -160,8 +172,7 @@ class Workspace:
             self._added_loras[file] = lora
         return self._added_loras[file].name
 
-    def _load_models(self) -> ModelManager:
-        state = load_app_state(self.config, self.runs, self.device, self._template)
+    def _load_models(self, state: AppState) -> ModelManager:
         loras = [*state.loras, *self._added_loras.values()]
         models = ModelManager(
             state.model,
@@ -172,7 +183,6 @@ class Workspace:
             device=self.device,
             device_queue=self.device_queue,
         )
-        self.model = state.model
         self.has_guidance = models.guidance.exists
         self.defaults = state.defaults
         self.warnings = [*state.warnings, *models.find_mismatched_loras(), *models.find_mismatched_runs(state.runs)]

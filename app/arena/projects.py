@@ -26,7 +26,7 @@ class ProjectSetup(BaseConfig):
     settings: ImageSettings | None = None
     """None until the model is first loaded. The project then also gets default prompts, if it has none."""
     ranks_loras: bool = True
-    """Whether some pairs compare all LoRAs of the model, until the project has its own."""
+    """Whether some pairs compare all LoRAs of the model, until the project has its own. Those of 0.9.0 all do."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -12,7 +12,7 @@ from raftdiff.app.device import Cancelled, SessionRequests, StatusFn, ignore_sta
 from raftdiff.app.models import BASE, ModelVariant
 from raftdiff.app.security import EXPORT_URL
 from raftdiff.app.training.votes import describe_blind_test, find_missing_download, save_blind_test
-from raftdiff.app.voting import Voting
+from raftdiff.app.voting import MissingPromptsError, Voting
 from raftdiff.app.workspace import DeviceBusyError, Workspace
 from raftdiff.core.errors import ConfigError
 from raftdiff.reward_models.preferences.votes import MIN_VOTES
@@ -95,7 +95,7 @@ class VoteTab:
             is_untrained = self.voting.get_arena(project).current_model.name == BASE
             if self.workspace.config.can_train and is_untrained and project.base not in self._missing_downloads:
                 self._check_downloads(project, self.requests.start(request))
-        except (DeviceBusyError, Cancelled):  # `_show_pair` reports the first
+        except (DeviceBusyError, MissingPromptsError, Cancelled):  # `_show_pair` reports the errors
             is_current = False
         yield from self._show_pair(project, token if is_current else "", rater, request)
 
@@ -168,7 +168,7 @@ class VoteTab:
         """Show the pair of `token` if the rater can vote on it, or else the next one."""
         try:
             arena = self.voting.get_arena(project)
-        except DeviceBusyError as error:
+        except (DeviceBusyError, MissingPromptsError) as error:
             yield {
                 self.projects: self._render_projects(project),
                 self.pair: pages.render_placeholder(str(error)),

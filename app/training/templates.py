@@ -33,6 +33,7 @@ logger = logging.getLogger(__name__)
 Goal = Literal["reward", "votes", "photos"]
 """What a run learns from."""
 DEFAULT_PRESETS = {"reward": "sdxl-taste", "votes": "sdxl-votes", "photos": "sdxl-like"}  # for models that have none
+MODEL_FILES = ("path", "config", "vae", "text_encoders", "revision", "variant")  # all that is taken from an earlier run
 HUB_ID = re.compile(r"\w[\w.-]*/\w[\w.-]*")
 
 
@@ -60,12 +61,15 @@ class ConfigTemplates:
         self._files = {f"file {path.name}": read_config_file(path) for path in config.configs}
         presets = [load_preset(name) for name in sorted(list_presets(), key=lambda name: name != "demo")]
         self._templates = [*self._files.values(), *(preset for preset in presets if preset.model.modality == "image")]
-        self._models = {model.path: model}
-        run_configs = [run.given_config for run in RunIndex(config.runs).iter_readable([])]
-        for run_config in (*self._templates, *run_configs):
-            if run_config.model.modality == "image":
-                self._models.setdefault(run_config.model.path, run_config.model)
-        self._paths_by_label = {_shorten_path(path, self._models): path for path in self._models}
+        self._models = {model.path: model} if config.loras else {}  # only a run that the user names is a default
+        for template in self._templates:
+            if template.model.modality == "image":
+                self._models.setdefault(template.model.path, template.model)
+        for used in (model, *(run.given_config.model for run in RunIndex(config.runs).iter_readable([]))):
+            if used.modality == "image":
+                self._models[used.path] = self.get_default_model(used)
+        paths = dict.fromkeys([model.path, *self._models])
+        self._paths_by_label = {_shorten_path(path, paths): path for path in paths}
 
     def list_choices(self) -> list[str]:
         """List the labels of the files and of the known models, starting with the app's model."""
@@ -93,6 +97,12 @@ class ConfigTemplates:
         if path not in self._models:
             self._models[path] = self._inspect_model(path)
         return self.find_for_model(goal, self._models[path])
+
+    def get_default_model(self, model: ModelConfig) -> ModelConfig:
+        """Return a model with the settings of its template, or of its family's, instead of those of a run."""
+        files = {name: getattr(model, name) for name in MODEL_FILES}
+        family = self._models.get(model.config or "", ModelConfig())
+        return self._models.get(model.path) or family.model_copy(update=files)
 
     def find_for_model(self, goal: Goal, model: ModelConfig) -> RunConfig:
         """Return the model's template for a goal, or else the goal's default preset, adapted to the model."""

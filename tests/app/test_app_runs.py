@@ -534,6 +534,25 @@ def test_project_without_a_form_takes_from_a_run_only_if_the_options_name_it(cop
     arena = voting.open(voting.find_latest())
     assert ("a red circle" in arena.prompts) == names_lora
     assert arena.settings.steps == (2 if names_lora else 20)
+    assert arena.ranks_loras == names_lora
+
+
+@pytest.mark.parametrize("has_base_lora", [False, True])
+def test_options_of_a_model_stay_with_the_run_that_has_them(copied_runs, runs, has_base_lora):
+    plain = ModelConfig(path=str(runs.parent / "model"))
+    loras = [str(runs / "first" / "lora")] if has_base_lora else []
+    changed = ModelConfig(path=plain.path, height=24, width=24, negative_prompt="blurry", loras=loras)
+    config = copied_runs.open("first").config.model_copy(update={"model": changed})
+    config.paths.config.write_text(dump_saved_config(config))
+    workspace = Workspace(AppConfig(runs=copied_runs.folder, base=plain.path), "cpu")
+    voting = Voting(workspace, ConfigTemplates(workspace.config, workspace.model))
+    assert voting.templates.find("reward", plain.path).model == plain
+    project = voting.find_latest()
+    assert voting.open(project).models.model == plain
+
+    workspace.select(config)  # as “Try it” does
+    assert workspace.load().model == changed
+    assert voting.open(project).models.model == plain
 
 
 @pytest.mark.parametrize(("trigger", "prompt"), [(True, "zwx dog, at sea"), (False, "at sea")])

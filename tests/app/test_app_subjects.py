@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -15,6 +17,8 @@ from raftdiff.app.state import AppConfig
 from raftdiff.app.training.queue import TrainingQueue
 from raftdiff.app.training.templates import ConfigTemplates
 from raftdiff.app.training.votes import make_vote_run
+from raftdiff.app.voting import MissingPromptsError, Voting
+from raftdiff.app.workspace import Workspace
 from raftdiff.assembly.build import build
 from raftdiff.config.overrides import override_config
 from raftdiff.config.schema import ModelConfig
@@ -22,7 +26,7 @@ from raftdiff.core.types import Prompt
 from raftdiff.loop.run import Run
 from support.families import make_pipeline
 from support.families.image_conditioned import add_input_images
-from support.families.labels import make_ddpm
+from support.families.labels import make_ddpm, make_dit
 from support.tiny_app import save_model, vote_for_red, write_lora
 from support.tiny_runs import make_tiny_pipeline
 
@@ -86,6 +90,24 @@ def test_votes_on_an_unconditional_model(tmp_path):
     make_ddpm().save_pretrained(tmp_path / "model")
     run = build_vote_run(tmp_path, ModelConfig(path=str(tmp_path / "model")), [Prompt(text="")])
     assert [prompt.text for prompt in run.prompts] == [""]
+
+
+def open_project(folder: Path, pipeline: Any, of_newest_run: str) -> Arena:
+    pipeline.save_pretrained(folder / "model")
+    workspace = Workspace(AppConfig(runs=folder / "runs", base=str(folder / "model")), "cpu")
+    workspace.prompts = [of_newest_run]
+    voting = Voting(workspace, ConfigTemplates(workspace.config, workspace.model))
+    return voting.open(voting.find_latest())
+
+
+def test_project_of_an_unconditional_model_has_no_prompt(tmp_path):
+    assert open_project(tmp_path, make_ddpm(), "a car").prompts == [""]
+
+
+@pytest.mark.parametrize(("make", "remedy"), [(make_dit, "class names"), (partial(make_pipeline, EDITOR), "--prompts")])
+def test_project_asks_for_prompts_that_no_preset_has(tmp_path, make, remedy):
+    with pytest.raises(MissingPromptsError, match=remedy):
+        open_project(tmp_path, make(), "0")
 
 
 def test_votes_on_one_instruction_take_more_seeds(tmp_path):

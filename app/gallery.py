@@ -41,7 +41,7 @@ MIGRATIONS = (  # add one with any change of the tables
     "UPDATE images SET model = model || ', seed ' || seed",
 )
 IS_DELETED = "id IN (SELECT id FROM deleted)"
-COLUMNS = f"id, favorite, {IS_DELETED}, prompt, model, query, scores, small"
+COLUMNS = f"id, drawn_at, favorite, {IS_DELETED}, prompt, model, query, scores, small"
 
 View = Literal["all", "favorites", "deleted"]
 CONDITIONS: dict[View, str] = {
@@ -56,6 +56,7 @@ class GalleryImage:
     """The metadata and thumbnail of a stored image."""
 
     id: str
+    generated_at: float
     favorite: bool
     is_deleted: bool
     prompt: str
@@ -202,9 +203,10 @@ def _hash_link(record: ImageRecord) -> str:
 
 
 def _parse_row(row: Sequence[Any]) -> GalleryImage:
-    image_id, favorite, is_deleted, prompt, label, query, scores, thumbnail = row
+    image_id, generated_at, favorite, is_deleted, prompt, label, query, scores, thumbnail = row
     return GalleryImage(
         id=image_id,
+        generated_at=generated_at,
         favorite=bool(favorite),
         is_deleted=bool(is_deleted),
         prompt=prompt,

@@ -253,7 +253,7 @@ def test_uploads_stay_listed_under_each_name_and_the_grid_takes_the_first_listed
         upload_lora(page, shutil.copyfile(weights, tmp_path / f"{name}.safetensors"))
     assert read_columns(page) == ["base", "first", "mine", "renamed"]
 
-    first = page.get_by_role("checkbox", name="first")
+    first = page.get_by_role("checkbox", name="first", exact=True)
     first.uncheck()
     expand_section(page, "#rd-grid")
     choose(page, "#rd-x", "round")

@@ -10,6 +10,8 @@ from dataclasses import replace
 from itertools import count
 from pathlib import Path
 
+from pydantic import TypeAdapter
+
 from raftdiff.app.arena.arena import Arena
 from raftdiff.app.arena.database import VOTES_FILE
 from raftdiff.app.arena.projects import Project, ProjectSetup, ProjectStore
@@ -18,7 +20,6 @@ from raftdiff.app.training.form import make_run_name
 from raftdiff.app.training.templates import ConfigTemplates, get_goal
 from raftdiff.app.training.votes import make_vote_run
 from raftdiff.assembly.prompts import inspect_pipeline, load_model_prompts
-from raftdiff.config.loading import validate_settings
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.layout import RunPaths
@@ -227,7 +228,7 @@ class Voting:
         if project.setup and project.setup.settings:
             return project.setup.settings
         if stored := self.get_votes(project).find_settings():
-            return validate_settings(ImageSettings, stored, where=project.name)
+            return TypeAdapter(ImageSettings).validate_python(stored)
         if self.workspace.has_named_loras:
             return self.workspace.defaults.image_settings
         return get_image_settings(self.templates.find_for_model("votes", self.workspace.model))

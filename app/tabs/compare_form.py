@@ -46,7 +46,7 @@ class CompareForm:
             self.generate_button = create_action("Generate", id="rd-draw", variant="primary")
             self.cancel_button = create_action("Cancel", id="rd-cancel")
         with gr.Accordion("Grid for the first prompt and LoRA", open=False, elem_id="rd-grid"):
-            self.axes = [
+            self.axes: list[Value] = [
                 gr.Dropdown(list(AXES), value=WEIGHT, label="Columns", elem_id="rd-x"),
                 gr.Textbox(DEFAULT_VALUES[WEIGHT], label="Column values", elem_id="rd-xs", max_length=200),
                 gr.Dropdown([NONE, *AXES], value=SEED, label="Rows", elem_id="rd-y"),

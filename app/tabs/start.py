@@ -137,12 +137,12 @@ class StartTab:
         self.form: set[Value] = {*self._fields.values(), *self._boxes.values()}
         uploads = [event for box in self._boxes.values() for event in (box.upload, box.delete, box.clear)]
         edits = [*(on_edit(field) for field in self._fields.values()), *uploads]
-        outputs = [*self.form, self.draft_ids, self.restored_draft, self.selected_model, self.other_drafts]
+        restored_fields = [*self.form, self.draft_ids, self.restored_draft, self.selected_model, self.other_drafts]
         read_ids = "() => sessionStorage.raftdiffDraftIds ?? ''"
-        restored = loaded.then(self._restore, self.draft_ids, outputs, js=read_ids, **PRIVATE_EVENT)
+        restored = loaded.then(self._restore, self.draft_ids, restored_fields, js=read_ids, **PRIVATE_EVENT)
         restored.success(None, self.draft_ids, None, js="(ids) => { sessionStorage.raftdiffDraftIds = ids; }")
-        outputs = [self.status, self.restored_draft, self.other_drafts]
-        gr.on(edits, self._save, {*self.form, self.restored_draft}, outputs, **LATEST_EVENT)
+        save_outputs = [self.status, self.restored_draft, self.other_drafts]
+        gr.on(edits, self._save, {*self.form, self.restored_draft}, save_outputs, **LATEST_EVENT)
         self.liked.clear(None, None, self.captions, js="() => ''")
         self.model.input(self._select_model, [self.model, self.selected_model], self.selected_model, **LATEST_EVENT)
         hints = [self.model_error, self.reward, self.name, *self.settings.values(), self.vote_steps, self.vote_guidance]

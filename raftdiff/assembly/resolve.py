@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping
 
 from raftdiff.config.open_settings import fill_open_settings, list_default_options, reopen_settings
-from raftdiff.config.recipes import DEFAULTS, fill_rounds
+from raftdiff.config.recipes import DEFAULTS, SHARES_TARGET_DRIFT, fill_rounds
 from raftdiff.config.schema import (
     DEFAULT_REWARDS,
     REFERENCE_REWARD,
@@ -94,7 +94,10 @@ def resolve(
         given = given.model_copy(update={"sampling": _DistilledSampling(**dict(given.sampling))})
         if "sampling.rollout_steps" in algorithm_class.recipe(given):  # if it stayed open, it could be lowered later
             config = fill_open_settings(config, {"sampling.rollout_steps": config.sampling.num_inference_steps})
-    for recipe in (algorithm_class.recipe(given), DEFAULTS):
+    own_recipe = algorithm_class.recipe(given)
+    if counts_shares and own_recipe.get("training.optimizer") == "kfac":
+        own_recipe = own_recipe | {"training.target_drift": SHARES_TARGET_DRIFT}
+    for recipe in (own_recipe, DEFAULTS):
         values = {key: value(given) if callable(value) else value for key, value in recipe.items()}
         config = fill_open_settings(config, values)
     if rank := config.adapter.rank:

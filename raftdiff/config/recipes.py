@@ -23,6 +23,7 @@ Recipe = dict[str, Any]
 TARGET_DRIFTS = {"image": 0.1, "text": 0.03}
 DISTILLED_TARGET_DRIFT = 0.02  # the drift is relative to the denoising error, which is large for a distilled model
 KFAC_TARGET_DRIFT = 0.06
+SHARES_TARGET_DRIFT = 0.02  # of that step. Longer ones swing the shares past their targets, and bias single prompts
 KL_WEIGHT = 0.6  # of the natural-gradient step
 PRESERVATION_WEIGHT = 0.25  # 1 costs more likeness (docs/example-images.md#other-prompts)
 EARLY_STEP_FRACTION = 0.4  # later steps have the largest policy gradients, but their noise hardly changes the image

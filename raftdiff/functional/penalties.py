@@ -3,7 +3,8 @@
 RAFT ranks by r - beta log(p / p_reference) (arXiv 2304.06767, section 3.3). The scale of an image's estimated log-ratio
 depends on the model, so only its standard score within the prompt is used:
 
-    penalty = kl_weight * max(total drift, 0.2 * gain) * saturation * std(r) * standard score of the log-ratio
+    penalty = kl_weight * distance * max(saturation, correlation / 0.25) * std(r) * standard score of the log-ratio
+    distance = max(total drift, 0.2 * gain)
 
 The penalty starts at 0, which lets a weak signal through, and grows until it balances the reward.
 
@@ -11,6 +12,8 @@ The penalty starts at 0, which lets a weak signal through, and grows until it ba
   divergence of at least g^2 / 2 if they are Gaussian, however little the predictions have drifted.
 - The saturation is the first round's std of the scores over the present one. Once most images are good, a step would
   otherwise be spent on the small differences that are left, until all images have one pose.
+- The correlation is that of the reward with the log-ratio. It is high for a reward that is easy to raise, which would
+  otherwise pull the model much further than one that is hard to raise.
 
 Tensors are [P, K], for the K samples of each of P prompts, in float64. NaN marks a missing value.
 """
@@ -29,7 +32,8 @@ from torch.nn.utils.rnn import pad_sequence
 from raftdiff.core.types import Group, ScoredSample
 from raftdiff.functional.selection import reward_key
 
-DRIFT_PER_GAIN = 0.2
+STRONG_CORRELATION = 0.25  # from here on, the default penalty balances every reward at a total drift of 0.25 / 0.6
+DRIFT_PER_GAIN = 0.2  # that drift then equals a gain of 2.1, which is about what the best of 32 samples has
 # So that an outlier in the first round does not stop a run.
 MAX_SATURATION = 4.0
 MAX_GAIN = 4.0
@@ -130,7 +134,7 @@ def penalize_log_ratios(
     """Add the KL penalty of each sample. Without a total drift, the log-ratios are taken as they are, in nats.
 
     Returns:
-        The groups, and for images the metrics `gain`, `saturation` and `kl_penalty`, in stds of the combined reward.
+        The groups, and for images the factors as metrics. `kl_penalty` is their product, in stds of the reward.
     """
     log_ratio_PK = _tabulate(groups, lambda scored: scored.log_ratio)
     if total_drift is None:
@@ -139,10 +143,12 @@ def penalize_log_ratios(
     gain = min(max([0.0, *(reward.gain for reward in varied)]), MAX_GAIN)
     saturation = min((reward.first.spread / reward.latest.spread for reward in varied), default=1.0)
     saturation = min(max(saturation, 1.0), MAX_SATURATION)
-    weight = kl_weight * max(total_drift, DRIFT_PER_GAIN * gain) * saturation
-    spread = _compute_rms(_center(_tabulate(groups, reward_key)))
-    groups = _add_penalties(groups, weight * spread * _standardize(log_ratio_PK))
-    return groups, {"gain": gain, "saturation": saturation, "kl_penalty": weight}
+    reward_PK = _center(_tabulate(groups, reward_key))
+    score_PK = _standardize(log_ratio_PK)
+    correlation = float((_standardize(reward_PK) * score_PK).nanmean().nan_to_num())
+    weight = kl_weight * max(total_drift, DRIFT_PER_GAIN * gain) * max(saturation, correlation / STRONG_CORRELATION)
+    groups = _add_penalties(groups, weight * _compute_rms(reward_PK) * score_PK)
+    return groups, {"gain": gain, "saturation": saturation, "correlation": correlation, "kl_penalty": weight}
 
 
 def _summarize(groups: Sequence[Group], name: str) -> RewardStatistics:

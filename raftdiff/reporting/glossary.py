@@ -21,6 +21,7 @@ EXPLANATIONS = {
     "kl_penalty": "How strongly the ranking pulls back to the base model, relative to the spread of the rewards.",
     "gain": "How far the scores of a round are above those of the first, in standard deviations.",
     "saturation": "How many times closer together the scores are than at first. It multiplies the KL penalty.",
+    "correlation": "How much the LoRA already favors the better samples. A high one raises the KL penalty.",
     "extra_weight": "The largest extra weight that a reward has got, so that it does not fall for the sake of others.",
     "color_kept": "The fraction of the pairs' difference in color that is learned. It is high for a taste in color.",
 }

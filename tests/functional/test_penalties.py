@@ -58,7 +58,15 @@ def test_penalty_of_images_is_in_the_spread_of_the_reward_and_grows_with_the_dri
     groups, metrics = penalize([group], kl_weight=0.6, total_drift=0.25)
     expected = 0.6 * 0.25 * 2 * reward_scale
     assert list_penalties(groups) == pytest.approx([-expected, expected])
-    assert metrics == pytest.approx({"gain": 0, "saturation": 1, "kl_penalty": 0.15})
+    assert metrics == pytest.approx({"gain": 0, "saturation": 1, "correlation": -1, "kl_penalty": 0.15})
+
+
+@pytest.mark.parametrize("correlation", [0.25, 0.7, 1.0])
+def test_penalty_balances_every_strong_reward_at_the_same_drift(correlation):
+    log_ratios = np.array([1, 1, -1, -1])
+    rewards = correlation * log_ratios + (1 - correlation**2) ** 0.5 * np.array([1, -1, 1, -1])
+    [group], _ = penalize([make_group(r=rewards, log_ratios=list(log_ratios))], kl_weight=0.6, total_drift=5 / 12)
+    assert np.dot([reward_key(scored) for scored in group.samples], log_ratios) == pytest.approx(0)
 
 
 def test_penalty_grows_with_the_saturation():
@@ -74,7 +82,7 @@ def test_statistics_are_of_the_raw_scores():
 
 def test_groups_may_differ_in_size_and_lack_rewards():
     short = make_group("short", [0, 2], r=[0, 2])
-    long = make_group("long", [5, 99, 3], r=[2, 99, 0])
+    long = make_group("long", [5, 99, 3], r=[0, 99, 2])
     long = replace(long, samples=(long.samples[0], replace(long.samples[1], reward=None), long.samples[2]))
     groups, _ = penalize([short, long])
     assert list_penalties(groups) == pytest.approx([-1, 1, 1, 0, -1])

@@ -216,6 +216,7 @@ def test_run_on_target_shares_takes_fixed_rounds_and_more_seeds(name, weight, ro
     config = RunConfig(rewards=["jpeg", {"name": name, "weight": weight}])
     config = resolve(config, num_held_out=16, reward_objects={"even-hues": REWARD, "redness": Hue()})
     assert config.rounds == rounds
+    assert config.training.target_drift == (0.02 if rounds == 48 else 0.06)
     assert config.evaluation.seeds_per_prompt == seeds
 
 

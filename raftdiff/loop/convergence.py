@@ -30,17 +30,22 @@ def describe_convergence(config: RunConfig, reports: Sequence[RoundReport]) -> s
     """
     if not config.evaluation.early_stopping or reports[-1].round % count_block_rounds(config):
         return None
-    reward_T = np.array([report.rewards["reward"] for report in list_ancestors(reports) if "reward" in report.rewards])
+    base, *rounds = list_ancestors(reports)
+    reward_T = np.array([report.rewards["reward"] for report in rounds if "reward" in report.rewards])
     first_fitted = len(reward_T) // 3
     if len(reward_T) < (config.min_rounds or math.inf) or len(reward_T) - first_fitted < MIN_FITTED_ROUNDS:
         return None
 
     doublings_N = np.log2(np.arange(first_fitted, len(reward_T)) + 1) - math.log2(len(reward_T))
     (slope, level), covariance = np.polyfit(doublings_N, reward_T[first_fitted:], 1, cov=True)
-    further_gain = slope + math.sqrt(covariance[0, 0])  # an unclear trend lets the run continue
+    further_gain = max(slope, 0) + math.sqrt(covariance[0, 0])  # an unclear trend lets the run continue
     gain = level - reward_T[0]
-    useful_gain = SMALL_EFFECT * compute_scale(reports[0].evaluations[0].per_sample["reward"]).deviation
-    if further_gain > max(MIN_FURTHER_GAIN * gain, useful_gain / 2):
-        return None
-    state = "has converged" if gain > useful_gain else "does not rise"
-    return f"the reward {state}, so more rounds would not pay"
+    if further_gain <= MIN_FURTHER_GAIN * gain:
+        return "the reward has converged, so more rounds would not pay"
+
+    # A hard task rises too slowly for this line, but an evaluation sees it, because its seeds are the base model's.
+    has_gain = any(report.evaluations[0].gains["reward"].low > 0 for report in rounds if report.evaluations)
+    useful_gain = SMALL_EFFECT * compute_scale(base.evaluations[0].per_sample["reward"]).deviation
+    if not has_gain and further_gain <= useful_gain / 2:
+        return "the reward does not rise, so more rounds would not pay"
+    return None

@@ -59,7 +59,22 @@ def test_weak_and_steady_gain_continues():
     assert np.mean(np.array(list_lengths(lambda round: 0.025 * round)) == CONFIG.rounds) >= 0.75
 
 
-@pytest.mark.parametrize(("rewards", "reason"), [([0] + [2] * 11, "has converged"), ([0] * 12, "does not rise")])
+def test_falling_trend_within_the_noise_is_no_reason_to_stop():
+    reports = make_reports([0.2, 0.3, 0.0, 0.3, 0.4, 0.7, 0.3, 0.2, 0.2, 0.2, 0.4, 0.5])
+    assert describe_convergence(CONFIG, reports) is None
+
+
+def test_flat_training_reward_continues_if_an_evaluation_shows_a_gain():
+    base, evaluated = SimulatedRun().add(clip=0).add(clip=1).reports
+    reports = [base, *make_reports([0.01, -0.01] * 6)[1:]]
+    assert describe_convergence(CONFIG, reports)
+    reports[-1] = replace(reports[-1], evaluations=evaluated.evaluations)
+    assert describe_convergence(CONFIG, reports) is None
+
+
+@pytest.mark.parametrize(
+    ("rewards", "reason"), [([0] + [2] * 11, "has converged"), ([0.01, -0.01] * 6, "does not rise")]
+)
 def test_stop_says_why_and_how_to_continue(rewards, reason):
     decision = decide(CONFIG, make_reports(rewards), range(12))
     assert decision.action == "stop"
@@ -101,7 +116,7 @@ def test_stopped_run_is_evaluated_stays_stopped_and_can_be_extended(tmp_path):
         "--name=flat",
         "--prompts=[a red circle]",
         "--rewards=jpeg",
-        "--sampling={samples_per_prompt: 4, num_inference_steps: 2}",
+        "--sampling={samples_per_prompt: 64, batch_size: 64, num_inference_steps: 2}",
         "--training={optimizer: adamw, learning_rate: 1.0e-12, steps: 1}",
         "--evaluation={every: 4, seeds_per_prompt: 4, max_final_seeds: 0, other_prompts: []}",
         "--tracker=none",

@@ -65,6 +65,7 @@ PEAK_EFFICIENCY = 0.7
 """For the data sheets of the other GPUs. This is an assumption, not compared with measurements."""
 DEFAULT_GPU = "RTX 4090"
 MATRIX_SIZES = (256, 1024, 4096)
+MIN_BENCHMARK_BYTES = 1e9
 MIN_MATMUL_S = 2e-3  # a matmul that takes this long is large enough to measure, so slow devices stop early
 
 
@@ -135,7 +136,8 @@ def _measure_current_gpu(loaded_bytes: float) -> GpuSpec:
     name = f"this {torch.cuda.get_device_name()}"
     memory = get_available_memory(torch.device("cuda"), loaded_bytes=loaded_bytes)
     host_memory = psutil.virtual_memory().total
-    if match_gpu_name(name) == "T4":  # a short matmul shows neither its power limit nor its slow attention
+    # A short matmul shows neither a T4's power limit nor its slow attention. A full GPU has no room for one.
+    if match_gpu_name(name) == "T4" or memory < MIN_BENCHMARK_BYTES:
         return replace(find_gpu("T4"), name=name, memory=memory, host_memory=host_memory)
 
     generator = torch.Generator("cuda")  # the caller's random state stays as it is

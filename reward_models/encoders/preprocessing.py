@@ -72,14 +72,21 @@ class Preprocessing:
         return (image.float() / 255 - mean) / std
 
     def stack(self, images: Iterable[torch.Tensor], device: torch.device) -> torch.Tensor:
-        """Preprocess uint8 images of any sizes for a model on a device. An NVIDIA GPU also resizes them.
+        """Preprocess uint8 images of any sizes for a model on a device. An NVIDIA GPU also shrinks large ones.
+
+        Its pixels can differ from the CPU's by rounding, so small images, which are quick to resize, stay on the CPU.
 
         Returns:
             float32 [B, 3, height, width] on that GPU, or otherwise where the images are.
         """
-        if device.type == "cuda" and self.interpolation in GPU_INTERPOLATIONS:
-            images = (image.to(device, non_blocking=True) for image in images)
-        return torch.stack([self(image) for image in images])
+        if device.type != "cuda" or self.interpolation not in GPU_INTERPOLATIONS:
+            return torch.stack([self(image) for image in images])
+        inputs = []
+        for image in images:
+            is_large = image[0].numel() > self.height * self.width
+            resized = self(image.to(device, non_blocking=True) if is_large else image)
+            inputs.append(resized.to(device, non_blocking=True))
+        return torch.stack(inputs)
 
     def _get_resized_size(self, image: torch.Tensor) -> tuple[int, int]:
         """Return the height and width of an image before it is cropped."""

@@ -114,11 +114,11 @@ def test_stopped_run_is_evaluated_stays_stopped_and_can_be_extended(tmp_path):
     settings = [
         f"--output={tmp_path}",
         "--name=flat",
-        "--prompts=[a red circle]",
+        "--prompts=[a red circle, two blue squares on a black background]",  # too few for the evaluations to stop it
         "--rewards=jpeg",
-        "--sampling={samples_per_prompt: 64, batch_size: 64, num_inference_steps: 2}",
+        "--sampling={batch_size: 64, num_inference_steps: 2}",
         "--training={optimizer: adamw, learning_rate: 1.0e-12, steps: 1}",
-        "--evaluation={every: 4, seeds_per_prompt: 4, max_final_seeds: 0, other_prompts: []}",
+        "--evaluation={max_final_seeds: 0, other_prompts: []}",
         "--tracker=none",
     ]
     result = run_cli("train", *settings)

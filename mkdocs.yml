@@ -84,7 +84,7 @@ nav:
       - CLI, settings and Python API: reference.md
       - How the verdict decides: verdicts.md
       - Results: results.md
-      - Experimental features: experimental.md
+      - What has not been measured: experimental.md
       - Guarantees: guarantees.md
       - Extending: extending.md
   - For contributors:

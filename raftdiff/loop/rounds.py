@@ -26,7 +26,7 @@ from .prompt_encoding import encode_prompts_ahead
 from .resume import back_up_run, explain_how_to_resume, start_or_resume
 from .round_plans import RoundPlan, plan_rounds
 from .round_summary import summarize_base, summarize_round
-from .run import Run, open_run
+from .run import Run, open_context
 from .time_left import show_time_left
 from .train_stage import update_policy
 
@@ -60,7 +60,7 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
     check_resumable(run.config.folder)  # before the lock is written
     if resume:
         run = keep_prompt_check(run)
-    with explain_how_to_resume(run), open_run(run) as context:
+    with explain_how_to_resume(run), open_context(run) as context:
         with explain_new_run(run):
             first_step = start_or_resume(run, context, resume=resume)
         with back_up_run(run, context), run.tracker:

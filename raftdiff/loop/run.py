@@ -1,4 +1,4 @@
-"""What a run is built of (`Run`). `open_run` returns where it runs (its `Context`)."""
+"""What a run is built of (`Run`). `open_context` returns where it runs (its `Context`)."""
 
 from __future__ import annotations
 
@@ -163,7 +163,7 @@ class Run:
         return RemoteCopy(self.config.folder, self.config.remote_uri if self.accelerator.is_main_process else None)
 
     def create_context(self, stop: StopRequest, lock: RunLock | None = None) -> Context:
-        """Return what the stages of this run share in a process. See `open_run` for one that takes the lock."""
+        """Return what the stages of this run share in a process. See `open_context` for one that takes the lock."""
         return Context(
             config=self.config,
             accelerator=self.accelerator,
@@ -220,7 +220,7 @@ class Run:
 
 
 @contextmanager
-def open_run(run: Run) -> Iterator[Context]:
+def open_context(run: Run) -> Iterator[Context]:
     """Context manager that locks the run folder, handles stop signals, offloads frozen models, and logs checks."""
     lock = RunLock(run.config.folder) if run.accelerator.is_main_process else None
     log_checks = run.checks.activate(strict=run.config.strict_checks)

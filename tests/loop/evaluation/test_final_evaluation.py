@@ -24,7 +24,7 @@ from raftdiff.core.errors import ConfigError, DataError, ScoringError
 from raftdiff.core.types import NON_FINITE_PIXELS, Prompt, Sample
 from raftdiff.loop import time_limit
 from raftdiff.loop.rounds import run_rounds
-from raftdiff.loop.run import Run, open_run
+from raftdiff.loop.run import Run, open_context
 from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.reward_models.function import FunctionReward
 from raftdiff.storage.metrics import parse_metrics, read_metrics
@@ -325,7 +325,7 @@ def test_optimizer_is_freed_before_offloaded_models_return(tmp_path):
         assert optimizer() is None
 
     run = replace(make_run(configure(tmp_path)), offloading=offloading())
-    with open_run(run) as context:
+    with open_context(run) as context:
         optimizer = weakref.ref(run.get_learner(context).optimizer)
         assert optimizer() is run.get_learner(context.quiet).optimizer
 

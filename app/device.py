@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import copy_context
-from threading import Condition
+from threading import Condition, Lock
 from time import monotonic
 from typing import TypeVar
 
@@ -19,6 +19,13 @@ import gradio as gr
 from raftdiff.core.errors import RaftdiffError
 
 POLL_INTERVAL_S = 0.2  # between cancellation checks, and between progress updates
+CLOSE_TIMEOUT_S = 20.0  # to wait for work that cannot be canceled, which may be a long download
+
+BUILD_LOCK = Lock()
+"""Hold it to build or load a model or a LoRA, and take no other lock meanwhile.
+
+diffusers, transformers and peft patch `torch.nn.Module` for the whole process while they do so.
+"""
 
 StatusFn = Callable[[str, float], None]
 """Called with a status message and the completed fraction, from 0 to 1. May raise `Cancelled` to stop the request."""
@@ -96,7 +103,7 @@ class DeviceQueue:
         context = copy_context()  # Gradio identifies the session by context variables
         return self._executor.submit(context.run, function).result()
 
-    def close(self, timeout_s: float = 20.0) -> None:
+    def close(self, timeout_s: float = CLOSE_TIMEOUT_S) -> None:
         """Cancel all requests and wait for them, because torch aborts if Python exits during a computation."""
         self.closed = True
         with self._changed:

@@ -13,6 +13,7 @@ from raftdiff.pipelines.lora.files import find_lora_file
 from raftdiff.workflows.export import convert_for_comfyui, convert_mix_for_comfyui
 from raftdiff.workflows.saved_run import SavedRun
 
+from .device import BUILD_LOCK
 from .messages import format_error
 from .origins import restore_record
 from .records import ImageRecord
@@ -53,7 +54,8 @@ class Downloads:
             return _send_run_file(run, run.result.comfyui_path, f"{name}.safetensors")
         file = self.folder / f"{uuid4().hex}.safetensors"
         try:
-            convert_for_comfyui(run.config, file, round=round)
+            with BUILD_LOCK:  # it builds the model without weights
+                convert_for_comfyui(run.config, file, round=round)
         except ConfigError:  # ComfyUI has no format for it
             file = find_lora_file(SavedRun(config=run.config, round=round).find_lora())
             return _send_run_file(run, file, f"{name}-diffusers.safetensors")
@@ -73,7 +75,8 @@ def send_mix(workspace: Workspace, folder: Path, query: str) -> Response:
         models = workspace.load()
         mix = restored.record.settings.mix
         loras = [models.get_lora(name).path for name in mix]
-        name = convert_mix_for_comfyui(loras, list(mix.values()), models.model, file)
+        with BUILD_LOCK:
+            name = convert_mix_for_comfyui(loras, list(mix.values()), models.model, file)
     except RaftdiffError as error:
         return PlainTextResponse(format_error(error), 404)
     return FileResponse(file, filename=f"{name}.safetensors", background=BackgroundTask(file.unlink))

@@ -46,7 +46,7 @@ from raftdiff.runtime.devices.memory import list_modules
 from raftdiff.workflows.runs import find_enclosing_run, resolve_run_config
 from raftdiff.workflows.saved_run import SavedRun
 
-from .device import DeviceQueue
+from .device import BUILD_LOCK, DeviceQueue
 from .runs import get_mtime
 
 BASE = "base"
@@ -142,9 +142,10 @@ class ModelManager:
     ):
         self.model = model
         prevent_spilling(torch.device(device))
-        self.pipeline = add_prompt_interface(load_pipeline(model, device) if pipeline is None else pipeline)
-        check_pipeline(self.pipeline)
-        configure_pipeline(self.pipeline, model)
+        with BUILD_LOCK:
+            self.pipeline = add_prompt_interface(load_pipeline(model, device) if pipeline is None else pipeline)
+            check_pipeline(self.pipeline)
+            configure_pipeline(self.pipeline, model)
         self.denoiser = get_denoiser(self.pipeline)
         self.is_unconditional = is_unconditional(type(self.pipeline))
         """Whether the model ignores prompts, which may then be empty."""
@@ -283,7 +284,8 @@ class ModelManager:
     def check_lora(self, file: Path) -> None:
         """Raise WeightsError if a file is no LoRA or LoKr for this model."""
         read = read_lokr if is_lokr(file) else read_lora
-        read(file, self.pipeline)
+        with BUILD_LOCK:  # another LoRA must not change the layers meanwhile
+            read(file, self.pipeline)
 
     def get_round_lora(self, name: str, round: int) -> str:
         """Look up the LoRA of another round of the run that trained a LoRA.
@@ -408,7 +410,8 @@ class ModelManager:
             if not unscored:
                 continue
             samples = [image.sample for image in unscored]
-            scores_B = self.device_queue.run(partial(score_in_batches, samples, reward, max_failed=1.0))
+            with BUILD_LOCK:  # a reward may load its model on first use
+                scores_B = self.device_queue.run(partial(score_in_batches, samples, reward, max_failed=1.0))
             for image, score in zip(unscored, scores_B.tolist(), strict=True):
                 scores = dict(image.scores)
                 if not math.isnan(score):
@@ -429,7 +432,8 @@ class ModelManager:
             if lokr := next(filter(is_lokr, list_weight_files(self.get_lora(name).path)), None):
                 lokr_updates.append(read_lokr(lokr, self.pipeline, weight))
             else:
-                adapter, scale = self._load_adapter(name, weight)
+                with BUILD_LOCK:
+                    adapter, scale = self._load_adapter(name, weight)
                 active[adapter] = scale
         modules = [module for module in list_modules(self.pipeline) if list_adapters(module)]
         for module in modules:  # diffusers' own methods skip some text encoders

@@ -25,6 +25,7 @@ from raftdiff.planning.planner import quantize_if_needed
 from raftdiff.workflows.runs import find_enclosing_run, identify_lora
 from raftdiff.workflows.saved_run import SavedRun, open_run
 
+from .device import BUILD_LOCK
 from .models import BASE, ImageSettings, LoraFile
 from .runs import RunFolder, RunIndex
 from .security import LOOPBACK
@@ -256,7 +257,8 @@ def build_image_reward(config: RewardConfig, device: str) -> Reward:
     Raises:
         ConfigError: the reward scores text.
     """
-    reward = build_reward(config, device=device).reward
+    with BUILD_LOCK:
+        reward = build_reward(config, device=device).reward
     if reward.modality == "text":
         raise ConfigError(f"the reward {reward.name} scores texts, not images; choose an image reward")
     return reward

@@ -17,7 +17,7 @@ from raftdiff.core.errors import ConfigError, WeightsError
 from raftdiff.reporting.usage import get_public_name
 from raftdiff.workflows.saved_run import open_run
 
-from .device import DeviceQueue
+from .device import BUILD_LOCK, CLOSE_TIMEOUT_S, Cancelled, DeviceQueue
 from .lora_uploads import LoraUploads
 from .models import LoraFile, ModelManager
 from .runs import RunFolder, RunIndex
@@ -57,6 +57,7 @@ class Workspace:
         """By the id of their project. They hold the model, so `unload` drops them."""
         self.warnings: list[str] = []
         self._models: ModelManager | None = None
+        self._is_closed = False
         is_gpu_reserved = self._is_gpu_reserved()
         state = load_app_state(config, self.runs, "cpu" if is_gpu_reserved else device)
         self.model = self._first_model = state.model
@@ -102,6 +103,7 @@ class Workspace:
 
         Raises:
             DeviceBusyError: the model is not loaded, and a run needs its GPU.
+            Cancelled: the model is not loaded, and the app is closed.
         """
         with self.lock:
             return self._models or self.refresh()
@@ -110,6 +112,8 @@ class Workspace:
         """Like `load`, but also add the uploaded LoRAs, and those of runs that have finished since."""
         with self.lock:
             if self._models is None:
+                if self._is_closed:
+                    raise Cancelled("the app is closing")
                 if self._is_gpu_reserved():
                     raise DeviceBusyError("The GPU is training. Come back when the run ends, or stop it in My LoRAs.")
                 gr.Progress()(0.0, desc=f"Loading {get_public_name(self.model.path)}")
@@ -134,11 +138,20 @@ class Workspace:
         """Cancel the requests for images, and free the memory of the model and its rewards."""
         with self.lock:
             self.device_queue.close()
-            self.device_queue = DeviceQueue()
+            if not self._is_closed:
+                self.device_queue = DeviceQueue()
             self._models = None
             self.arenas = {}
             self.warnings = []
             clear_device_cache(garbage_collection=True)
+
+    def close(self) -> None:
+        """Cancel the requests for images, and wait for them and for whatever is loading. No model loads afterwards."""
+        self._is_closed = True
+        self.device_queue.close()
+        for lock in (self.lock, BUILD_LOCK):
+            if lock.acquire(timeout=CLOSE_TIMEOUT_S):
+                lock.release()
 
     def make_room_for_training(self) -> None:
         """Unload the model if a run needs its GPU."""

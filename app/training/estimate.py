@@ -66,7 +66,7 @@ class LiveEstimator:
     def __init__(self) -> None:
         self._lock = Lock()
         self._worker: _Worker | None = None
-        self._idle_timer: Timer | None = None
+        self._idle_timer = Timer(IDLE_TIMEOUT_S, self.close)
 
     def estimate(self, config: RunConfig) -> Estimate:
         """Plan a run without measuring anything. Only the first call for a model takes more than a moment.
@@ -88,12 +88,12 @@ class LiveEstimator:
     def close(self) -> None:
         """Stop the worker. The next estimate starts a new one."""
         with self._lock:
+            self._idle_timer.cancel()
             if self._worker is not None:
                 self._worker.close()
 
     def _restart_idle_timer(self) -> None:
-        if self._idle_timer is not None:
-            self._idle_timer.cancel()
+        self._idle_timer.cancel()
         self._idle_timer = Timer(IDLE_TIMEOUT_S, self.close)
         self._idle_timer.daemon = True
         self._idle_timer.start()

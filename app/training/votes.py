@@ -11,12 +11,11 @@ from threading import Lock
 from raftdiff.app.arena.arena import HELD_OUT_FRACTION, NUM_BLIND_VOTES, Arena
 from raftdiff.app.arena.blind_votes import MAX_MISSING_VOTES
 from raftdiff.app.arena.votes import Vote
-from raftdiff.app.device import StatusFn
+from raftdiff.app.device import BUILD_LOCK, StatusFn
 from raftdiff.app.models import BASE
-from raftdiff.app.state import build_image_reward
 from raftdiff.assembly.prompts import MAX_HELD_OUT
 from raftdiff.assembly.resolve import resolve
-from raftdiff.assembly.rewards import bind_to_run
+from raftdiff.assembly.rewards import bind_to_run, build_reward
 from raftdiff.config.schema import RewardConfig, RunConfig
 from raftdiff.core.errors import DataError, RaftdiffError, WeightsError
 from raftdiff.core.layout import RunPaths
@@ -111,12 +110,13 @@ def find_missing_download(arena: Arena, templates: ConfigTemplates, on_status: S
         encoder = str(template.vote_reward.options.get("model") or VOTE_ENCODER)
         loaders[get_public_name(encoder)] = partial(load_vote_encoder, encoder, device="cpu", dtype="fp32")
     for judge in _list_judges(arena, template):
-        loaders[judge.reported_name] = partial(build_image_reward, bind_to_run(template, judge), "cpu")
-    with arena.models.device_queue.acquire(on_status):  # loading patches torch for all threads
+        loaders[judge.reported_name] = partial(build_reward, bind_to_run(template, judge), device="cpu")
+    with arena.models.device_queue.acquire(on_status):  # loading changes torch's default dtype for all threads
         for name, load in loaders.items():
             on_status(f"Downloading {name}, which training needs", 0.0)
             try:
-                load()
+                with BUILD_LOCK:
+                    load()
             except WeightsError as error:
                 logger.warning("%s", error)
                 return MISSING_DOWNLOAD.format(name=name)

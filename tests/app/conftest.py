@@ -1,4 +1,4 @@
-"""A browser, whose pages may not log an error in the console or send a request to another server."""
+"""No test leaves an app working, and no page in a browser logs an error or calls another server."""
 
 from __future__ import annotations
 
@@ -11,12 +11,20 @@ from urllib.parse import urlsplit
 import pytest
 
 from support.timeouts import HANG_TIMEOUT_S
+from support.tiny_app import wait_until_idle
 
 WIDE = {"width": 1280, "height": 800}
 # Gradio logs the first for each upload, and the others for the calls that a reload ends.
 EXPECTED_MESSAGES = re.compile(
     "Method not implemented|AbortError|TypeError: (network error|Failed to fetch)|.*Connection errored out"
 )
+
+
+@pytest.fixture(autouse=True)
+def idle_apps() -> Iterator[None]:
+    """Let an app that several tests share finish the requests of one before the next begins."""
+    yield
+    wait_until_idle()
 
 
 @pytest.fixture(scope="module")

@@ -288,9 +288,11 @@ def test_stage_and_time_left_reach_the_app(tab, monkeypatch, request):
         display.on_forecast(3 * 3600, 3 * 3600, is_final=False)
         display.stage(1, "sample", 8)
         display.advance(4)
-        time.sleep(3 * REFRESH_INTERVAL_S)
+        deadline = time.monotonic() + HANG_TIMEOUT_S
+        while tab.queue.read_progress("first").done < 4 and time.monotonic() < deadline:
+            time.sleep(REFRESH_INTERVAL_S)
         page = show(tab, "first")
-    assert re.search(r"generating 4/8 \(0:0\d\) · about 3 h left", page)
+    assert re.search(r"generating 4/8 \(\d:\d\d\) · about 3 h left", page)
     assert 'max="8" value="4"' in page
 
 

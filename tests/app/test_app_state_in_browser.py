@@ -31,6 +31,7 @@ from support.browser import (
     vote,
 )
 from support.tiny_app import (
+    WAIT_FOR_STOP,
     RestartableApp,
     make_run,
     open_votes,
@@ -177,13 +178,10 @@ def test_leaderboard_fits_the_window(app, runs, visit):
 
 @pytest.mark.slow
 def test_compare_and_vote_wait_while_the_gpu_trains(app, runs, visit, monkeypatch):
-    script = (
-        "from raftdiff.runtime.processes import interrupts; import time; interrupts.watch_stop_file(); time.sleep(300)"
-    )
     page = visit(app.url)
     start_project(page, "waiting")
     training = visit(f"{app.url}?tab=start")
-    replace_processes(monkeypatch, script)
+    replace_processes(monkeypatch, WAIT_FOR_STOP)
     with monkeypatch.context() as patch:
         patch.setattr(app.workspace, "device", "mps")
         training.get_by_role("radio", name="A reward").click()

@@ -47,7 +47,7 @@ from raftdiff.data.references import load_references
 from raftdiff.storage.files import write_file
 from raftdiff.verdict.advice import format_settings, suggest_milder_run, suggest_more_training
 from support.references import BLUE, RED, read_training_captions, save_tiny_dino, write_examples
-from support.tiny_app import replace_processes, save_model, vote_for_red, write_lora
+from support.tiny_app import WAIT_FOR_STOP, replace_processes, save_model, vote_for_red, write_lora
 from support.tiny_runs import make_tiny_config
 
 
@@ -415,11 +415,6 @@ def test_shared_tags_are_offered_as_triggers(tab, tmp_path):
 @pytest.mark.parametrize("key", ["rounds", "sampling.samples_per_prompt"])
 def test_live_estimate_skips_very_large_runs(tab, key):
     assert "too large" in tab._render_estimate(fill(tab, **{key: "1025"}))
-
-
-WAIT_FOR_STOP = (
-    "import time; from raftdiff.runtime.processes import interrupts; interrupts.watch_stop_file(); time.sleep(60)"
-)
 
 
 @pytest.fixture

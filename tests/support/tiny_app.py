@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -25,14 +26,37 @@ from raftdiff.assembly.build import build
 from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.pipelines.diffusion.policy import DiffusionPolicy
+from support.timeouts import HANG_TIMEOUT_S
 from support.tiny_runs import make_tiny_config, make_tiny_pipeline
 
 REWARDS: list[dict[str, Any]] = [{"name": "jpeg"}]
 HELD_OUT: list[dict[str, Any]] = [{"name": "shapes-rating"}]
+WAIT_FOR_STOP = (
+    "import time; from raftdiff.runtime.processes import interrupts; interrupts.watch_stop_file(); "
+    f"time.sleep({2 * HANG_TIMEOUT_S})"
+)
+"""A script for `replace_processes`."""
+
+_running_pages: list[Any] = []
+
+
+def wait_until_idle() -> None:
+    """Wait until no app in this process has a request, such as one that a test has sent without reading its answer.
+
+    Call it before building a model beside an app, because that patches torch for all threads.
+    """
+    deadline = time.monotonic() + HANG_TIMEOUT_S
+    for page in _running_pages:
+        num_idle = 0
+        while num_idle < 2:  # for an instant, a request is neither waiting nor active
+            assert time.monotonic() < deadline, "an app is still working"
+            num_idle = 0 if len(page._queue) or page._queue.get_active_worker_count() else num_idle + 1
+            time.sleep(0.01)
 
 
 def save_model(folder: Path) -> Path:
     """Save the tiny pipeline as a folder that diffusers can load."""
+    wait_until_idle()
     make_tiny_pipeline().save_pretrained(folder)
     return folder
 
@@ -51,6 +75,7 @@ def run_config(runs: Path, name: str, model: Path, **settings: Any) -> RunConfig
 def make_run(runs: Path, name: str, model: Path, **settings: Any) -> Path:
     """Train a run to the end, and return its folder."""
     config = run_config(runs, name, model, **settings)
+    wait_until_idle()
     run_rounds(build(config))
     return config.folder
 
@@ -71,6 +96,7 @@ def make_png(color: str) -> bytes:
 
 def write_lora(folder: Path, seed: int, header: dict[str, str] | None = None) -> Path:
     """Export a random LoRA for the tiny pipeline, as a run does."""
+    wait_until_idle()
     policy = DiffusionPolicy(make_tiny_pipeline(), AdapterConfig(rank=2, targets="attention"), num_inference_steps=2)
     generator = torch.Generator().manual_seed(seed)
     state = policy.adapter_state()
@@ -84,6 +110,7 @@ def write_lokr(file: Path) -> Path:
     """Write a random LoKr for the tiny pipeline, as LyCORIS does."""
     generator = torch.Generator().manual_seed(0)
     state = {}
+    wait_until_idle()
     for name, layer in make_tiny_pipeline().unet.named_modules():
         if name.endswith("to_v"):
             key = f"lora_unet_{name.replace('.', '_')}"
@@ -114,13 +141,20 @@ def find_free_port() -> int:
         return probe.getsockname()[1]
 
 
+def _start_app(stack: ExitStack, **settings: Any) -> tuple[Any, str]:
+    from raftdiff.app.server import AppConfig, start
+
+    page, url = start(AppConfig(**settings), stack, log=lambda text: None)
+    _running_pages.append(page)
+    stack.callback(_running_pages.remove, page)
+    return page, url
+
+
 @contextmanager
 def serve_app(runs: Path, **settings: Any) -> Iterator[str]:
     """Run the app while the context is open, and yield its URL."""
-    from raftdiff.app.server import AppConfig, start
-
     with ExitStack() as stack:
-        _, url = start(AppConfig(runs=runs, port=find_free_port(), **settings), stack, log=lambda text: None)
+        _, url = _start_app(stack, runs=runs, port=find_free_port(), **settings)
         yield url
 
 
@@ -133,9 +167,7 @@ class RestartableApp(ExitStack):
         self._start()
 
     def _start(self, **changes: Any) -> None:
-        from raftdiff.app.server import AppConfig, start
-
-        blocks, self.url = start(AppConfig(**self._settings | changes), self, log=lambda text: None)
+        blocks, self.url = _start_app(self, **self._settings | changes)
         self.workspace = next(each.fn.__self__.workspace for each in blocks.fns.values() if each.name == "_vote")
 
     def restart(self, page: Any, **changes: Any) -> None:

@@ -60,7 +60,7 @@ nav:
       - Remove a bias: bias.md
       - Trade two goals: two-goals.md
       - Large models: large-models.md
-      - GPU time, memory and cost: gpu.md
+      - GPU time and memory: gpu.md
       - Troubleshooting: troubleshooting.md
   - Guides:
       - Models: models.md

@@ -38,7 +38,7 @@ class Algorithm(ABC):
 
     A subclass overrides `select`, which chooses the examples to train on, and `loss`, which computes the loss of each.
     All other members default to what RAFT needs. An algorithm that is built from a configuration is a dataclass, and
-    its fields are the `algorithm.options`. docs/extending.md has a complete example.
+    its fields are the `algorithm.options`. examples/my_algorithm.py is a complete example.
 
     The training loop does this in each round:
 

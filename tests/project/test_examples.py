@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib
-import inspect
 from pathlib import Path
 from types import ModuleType
 
@@ -111,11 +110,6 @@ def test_algorithm_example_skips_unscored_and_tied_prompts(my_algorithm):
 def test_algorithm_example_rejects_invalid_settings(my_algorithm):
     with pytest.raises(ValueError, match="decay\n.*greater than 0"):
         my_algorithm.RankWeighted(decay=0)
-
-
-def test_guide_shows_the_algorithm_of_the_example(my_algorithm):
-    guide = (EXAMPLES.parent / "docs" / "extending.md").read_text(encoding="utf-8")
-    assert inspect.getsource(my_algorithm.RankWeighted) in guide
 
 
 @pytest.mark.integration

@@ -1,4 +1,4 @@
-"""Writes the settings and the options of algorithms into docs/reference.md, each with its type, default and docstring.
+"""Writes the settings and the options of algorithms into docs/reference.md, each with its default and docstring.
 
     .venv/bin/python -m tools.docs.make_configuration
 
@@ -11,14 +11,12 @@ import ast
 import inspect
 import re
 import textwrap
-import types
 from collections.abc import Container, Iterable, Iterator
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, Union, get_args, get_origin
+from typing import Any, Literal, NamedTuple, get_args, get_origin
 
 import yaml
-from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
 from raftdiff.assembly.resolve import create_algorithm, resolve
@@ -39,15 +37,12 @@ PAGE = Path(__file__).parents[2] / "docs" / "reference.md"
 BEGIN = "<!-- settings: written by tools/docs/make_configuration.py from the schema and the algorithms -->\n"
 END = "<!-- end of settings -->\n"
 MAX_INLINE_FIELDS = 3  # a section within a section has a table of its own only if it has more
-SIGNS = {"ge": "≥", "gt": ">", "le": "≤", "lt": "<"}  # by the attributes of annotated_types
-TYPE_NAMES = {int: "int", float: "float", str: "str", bool: "bool", type(None): "`null`"}
 
 
 class Row(NamedTuple):
     """A setting or an option, as its table shows it."""
 
     key: str
-    type_name: str
     default: str
     description: str
 
@@ -136,9 +131,9 @@ def _algorithm_options() -> Iterator[str]:
         algorithms = {modality: create_algorithm(run) for modality, run in _resolve_runs(name).items()}
         rows = []
         for option, field in fields.items():
-            default = _format_option(algorithms, option)
-            rows.append(Row(option, _format_field_type(field, default), default, meanings[option]))
-        yield from ["", f"### `{name}`", "", ALGORITHMS.describe(name), ""]
+            description = _add_choices(meanings[option], field.annotation)
+            rows.append(Row(option, _format_option(algorithms, option), description))
+        yield from ["", f"### `{name}`", ""]
         if rows:
             yield from _table_without_repeats(name, rows, tables)
 
@@ -198,23 +193,23 @@ def _list_rows(model: type[BaseConfig], resolved: object, skip: Container[str] =
             continue
         default = _format_default(getattr(resolved, name) if isinstance(resolved, model) else field.default)
         section = get_section_class(field.annotation)
+        description = _add_choices(describe_setting(field), field.annotation)
         if section is None:
-            yield Row(name, _format_field_type(field, default), default, describe_setting(field))
+            yield Row(name, default, description)
             continue
-        is_list = get_origin(field.annotation) is list
-        type_name = "list" if is_list else "mapping"
         if section in outer or len(section.model_fields) > MAX_INLINE_FIELDS:
-            yield Row(name, f"[{type_name}](#{outer.get(section, name)})", default, describe_setting(field))
+            yield Row(name, default, f"{description} See [its keys](#{outer.get(section, name)}).")
             continue
-        yield Row(name, type_name, default, describe_setting(field))
+        yield Row(name, default, description)
+        is_list = get_origin(field.annotation) is list
         for row in _list_rows(section, None):
             yield row._replace(key=f"{name}[].{row.key}" if is_list else f"{name}.{row.key}")
 
 
 def _table(rows: Iterable[Row]) -> Iterator[str]:
-    yield from ["| Key | Type | Default | Description |", "|---|---|---|---|"]
+    yield from ["| Key | Default | Description |", "|---|---|---|"]
     for row in rows:
-        yield f"| `{row.key}` | {row.type_name} | {row.default} | {_format_text(row.description)} |"
+        yield f"| `{row.key}` | {row.default} | {_format_text(row.description)} |"
 
 
 def _table_without_repeats(name: str, rows: list[Row], tables: dict[str, list[Row]]) -> Iterator[str]:
@@ -233,39 +228,14 @@ def _format_text(docstring: str) -> str:
     return re.sub(r"docs/([\w-]+\.md[\w#-]*)", r"[details](\1)", text)
 
 
-def _format_field_type(field: FieldInfo, default: str) -> str:
-    """The type of a field. It leaves out `null` if that is the default."""
-    type_name = _format_type(field.annotation, field.metadata)
-    return type_name.removesuffix(", `null`") if default == "`null`" else type_name
-
-
-def _format_type(annotation: Any, bounds: list[Any]) -> str:
-    """A type in words."""
-    if get_origin(annotation) is Literal:
-        return ", ".join(f"`{value}`" for value in get_args(annotation))
-    if get_origin(annotation) in (Union, types.UnionType):
-        choices = [member for member in get_args(annotation) if get_origin(member) is Literal]
-        others = [member for member in get_args(annotation) if get_origin(member) is not Literal]
-        named = [f"`{value}`" for choice in choices for value in get_args(choice)]
-        return ", ".join(named + [_format_type(member, bounds) for member in others])
-    if hasattr(annotation, "__metadata__"):  # Annotated
-        return _format_type(get_args(annotation)[0], [*bounds, *_flat(annotation.__metadata__)])
-    if get_origin(annotation) is list or get_args(annotation)[-1:] == (...,):
-        return f"list of {_format_type(get_args(annotation)[0], [])}"
-    if get_origin(annotation) is tuple:
-        return f"[{', '.join(_format_type(member, []) for member in get_args(annotation))}]"
-    if get_origin(annotation) is dict:
-        return "mapping"
-    return TYPE_NAMES[annotation] + (_bounds(_flat(bounds)) if annotation in (int, float) else "")
-
-
-def _flat(bounds: Any) -> list[Any]:
-    return [member for bound in bounds for member in (getattr(bound, "metadata", None) or [bound])]
-
-
-def _bounds(bounds: list[Any]) -> str:
-    limits = [f" {sign}{getattr(bound, key)}" for key, sign in SIGNS.items() for bound in bounds if hasattr(bound, key)]
-    return "".join(limits)
+def _add_choices(description: str, annotation: Any) -> str:
+    """Append the choices of a setting to its description, unless that names them all."""
+    members = [member for member in (annotation, *get_args(annotation)) if get_origin(member) is Literal]
+    choices = [f"`{value}`" for member in members for value in get_args(member)]
+    if len(choices) < 2 or all(choice in description for choice in choices):
+        return description
+    label = "Keys" if get_origin(annotation) is dict else "Choices"
+    return f"{description} {label}: {', '.join(choices)}."
 
 
 def _format_default(value: Any) -> str:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import json
 import re
-from operator import attrgetter
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -19,7 +18,6 @@ from raftdiff import RunConfig, plan_run
 from raftdiff.config.loading import load_preset
 from raftdiff.planning.gpus import find_gpu
 from raftdiff.planning.plan import Plan
-from raftdiff.planning.summary import format_count
 from raftdiff.reporting.formatting import format_estimate
 from tools.simulated_gpu.dry_run.results import GPUS, RESULTS
 from tools.simulated_gpu.dry_run.runner import large_presets, write_example_images, write_votes
@@ -69,7 +67,7 @@ def complete_preset(name: str, folder: Path) -> RunConfig:
 def presets_table(results: dict[str, Any]) -> str:
     """The memory and the time of each preset, as `raftdiff plan --preset NAME --gpu GPU` computes them."""
     gpus = [*GPUS, "H200"]
-    rows = [["Preset", "GPU memory", "Host memory", "Updates", *gpus]]
+    rows = [["Preset", "GPU memory", "Host memory", *gpus]]
     for name in large_presets():
         with TemporaryDirectory() as folder:
             config = complete_preset(name, Path(folder))
@@ -80,7 +78,7 @@ def presets_table(results: dict[str, Any]) -> str:
         assert speed is not None
         memory = [f"{speed.peak_bytes / 1e9:.0f} GB", f"{speed.host_bytes / 1e9:.0f} GB"]
         times = ["too small"] * first + [format_times(plan) for plan in plans]
-        rows.append([f"`{name}`", *memory, format_count(plans[0], attrgetter("num_updates")), *times])
+        rows.append([f"`{name}`", *memory, *times])
     return markdown_table(rows)
 
 

@@ -80,23 +80,24 @@ def get_unsupported_reason(kind: type) -> str | None:
     return None
 
 
-def iter_rows() -> Iterator[str]:
+def iter_rows() -> Iterator[tuple[str, str]]:
+    """Yield the name of each standard pipeline, and the other cells of its row."""
     for name, kind in find_pipelines().items():
         tested = {f for f, build in FAMILIES.items() if inspect.signature(build).return_annotation == name}
         if reason := get_unsupported_reason(kind):
-            yield f"| `{name}` | no | | {reason.partition(';')[0]} |"
+            yield name, f"no | | {re.split('; |: raftdiff needs', reason)[0]}"
         elif "PAG" in name:
-            yield f"| `{name}` | not tested | | has the weights of `{name.replace('PAG', '')}`: align that one |"
+            yield name, "not tested | | align the pipeline without PAG, which has the same weights"
         elif not tested:
-            yield f"| `{name}` | not tested | | |"
+            yield name, "not tested | | "
         else:
             remarks = [remark for remark, families in REMARKS.items() if tested <= families]
             if not supports_diffusers_lora(kind, _get_denoiser_class(kind)):
                 remarks.append("LoRA in peft format")
-            yield f"| `{name}` | yes | {_describe_guidance(tested)} | {'; '.join(remarks)} |"
+            yield name, f"yes | {_describe_guidance(tested)} | {'; '.join(remarks)}"
 
 
-def iter_modular_rows() -> Iterator[str]:
+def iter_modular_rows() -> Iterator[tuple[str, str]]:
     tested = {inspect.signature(build).return_annotation for build in FAMILIES.values()} | set(BOTH_FORMS.values())
     for name in dir(diffusers):
         if not re.fullmatch(r"\w+ModularPipeline", name) or OTHER_TASKS.search(name):
@@ -110,10 +111,10 @@ def iter_modular_rows() -> Iterator[str]:
             workflow = split_workflow(pipeline)
         except ConfigError as error:
             reason = str(error).partition(name)[2].partition(":")[0]
-            yield f"| `{name}` | no | | its blocks{reason} |"
+            yield name, f"no | | its blocks{reason}"
             continue
         if name not in tested:
-            yield f"| `{name}` | not tested | | |"
+            yield name, "not tested | | "
             continue
         guidance = "none"
         if "guider" in workflow.component_names:
@@ -121,7 +122,7 @@ def iter_modular_rows() -> Iterator[str]:
         elif "guidance_scale" in pipeline.blocks.input_names:
             guidance = "embedded"
         remark = "runs without its prompt upsampler" if workflow.skips_rewriter else ""
-        yield f"| `{name}` | yes | {guidance} | {remark} |"
+        yield name, f"yes | {guidance} | {remark}"
 
 
 def _describe_guidance(families: set[str]) -> str:
@@ -141,8 +142,12 @@ def update_page(page: str) -> str:
     """The page with the table as it is now."""
     before, rest = page.split(BEGIN)
     _, after = rest.split(END)
-    header = ["| Pipeline | Supported | Guidance | Remarks |", "|---|---|---|---|"]
-    rows = sorted([*iter_rows(), *iter_modular_rows()], key=str.lower)
+    names_by_cells: dict[str, list[str]] = {}
+    for name, cells in sorted([*iter_rows(), *iter_modular_rows()], key=lambda row: row[0].lower()):
+        names_by_cells.setdefault(cells, []).append(f"`{name}`")
+    header = ["| Pipelines | Supported | Guidance | Remarks |", "|---|---|---|---|"]
+    # In reverse order, "yes" comes before "not tested" and "no".
+    rows = [f"| {', '.join(names)} | {cells} |" for cells, names in sorted(names_by_cells.items(), reverse=True)]
     return before + BEGIN + "\n".join(header + rows) + "\n" + END + after
 
 

@@ -146,7 +146,18 @@ FAMILIES: dict[str, dict[str, Any]] = {
 FP16_OVERFLOWS = {
     "Z-Image": "ZImage",  # github.com/Tongyi-MAI/Z-Image, issues 14 and 15
     "Anima": "Anima(?!te)",  # github.com/kohya-ss/sd-scripts, issue 2274
-    "Qwen-Image": "QwenImage",  # ComfyUI excludes fp16 for it
+    # ComfyUI excludes fp16 for the others, in comfy/supported_models.py.
+    "Qwen-Image": "QwenImage",
+    "Lumina 2": "Lumina2",
+    "HiDream": "HiDream",
+    "HunyuanImage": "HunyuanImage",
+    "Kandinsky 5": "Kandinsky5",
+    "Ideogram 4": "Ideogram4",
+    "ERNIE-Image": "ErnieImage",
+    "JoyImage": "JoyImage",
+    "FIBO 2": "BriaFibo2",
+    "FLUX.1 Fill": "FluxFill",
+    "FLUX.3": "Flux3",
 }
 """The models that overflow in fp16, each with a pattern for the start of its classes' names."""
 
@@ -156,8 +167,8 @@ def check_fp16_supported(class_name: str) -> None:
     for model, pattern in FP16_OVERFLOWS.items():
         if re.match(pattern, class_name):
             raise ConfigError(
-                f"{model} gives NaN in fp16, the default on a GPU without bf16 such as a T4: use another GPU or model, "
-                "or set model.dtype and training.precision to bf16, which such a GPU emulates slowly"
+                f"{model} can give NaN in fp16, the default on a GPU without bf16 such as a T4: use another GPU or "
+                "model, or set model.dtype and training.precision to bf16, which such a GPU emulates slowly"
             )
 
 

@@ -177,8 +177,8 @@ def bind_to_run(config: RunConfig, reward: RewardConfig) -> RewardConfig:
         return reward
     if config.references is None:
         raise ConfigError(
-            f"the reward {REFERENCE_REWARD} needs example images: give their folder with --references FOLDER, or "
-            "drop them into the app"
+            f"the reward {REFERENCE_REWARD} needs example images: give their folder with --references FOLDER to train, "
+            f"or with --option {reward.reported_name}.references=FOLDER to evaluate, or drop them into the app"
         )
     is_held_out = reward not in config.rewards and config.references.eval_fraction > 0
     defaults = {"references": config.references.model_dump(), "split": "held-out" if is_held_out else "train"}

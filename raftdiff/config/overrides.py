@@ -35,6 +35,7 @@ from raftdiff.config.schema import (
     find_inapplicable_settings,
 )
 from raftdiff.config.yaml_io import parse_yaml
+from raftdiff.core.commands import advise_download
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.fields import PathString, Phrase
 from raftdiff.core.layout import RunPaths
@@ -311,7 +312,7 @@ def read_run_config(folder: Path) -> RunConfig:
     """
     path = RunPaths(folder).config
     if not path.is_file():
-        raise DataError(f"{folder} is not a run folder: it has no config.yaml")
+        raise DataError(f"{folder} is not a run folder: it has no config.yaml{advise_download(folder, 'model')}")
     config = load_saved_config(path)
     directories = list_working_directories(folder, config)
     resolved = folder.resolve()

@@ -41,7 +41,7 @@ def read_yaml(path: Path | str, *, if_missing: str = "give the path of a YAML fi
         if_missing: the remedy in the error message if the file does not exist.
 
     Raises:
-        ConfigError: the file cannot be read, is too large, or is not valid YAML in UTF-8.
+        ConfigError: the file cannot be read, is too large, or is not valid YAML in UTF-8 or UTF-16.
     """
     where = str(path)
     try:
@@ -55,7 +55,7 @@ def read_yaml(path: Path | str, *, if_missing: str = "give the path of a YAML fi
     if len(content) > MAX_FILE_BYTES:
         raise ConfigError(f"{where}: larger than {MAX_FILE_BYTES >> 20} MiB; give a smaller YAML file")
     try:
-        text = content.decode("utf-8-sig")
+        text = content.decode(json.detect_encoding(content))  # `>` writes UTF-16 in Windows PowerShell
     except UnicodeDecodeError as error:
         raise ConfigError(f"{where}: not a YAML file: {error}; save it as UTF-8") from None
     return parse_yaml(text, where=where, expected="a YAML file")

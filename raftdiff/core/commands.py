@@ -24,7 +24,7 @@ def format_pip_install(*arguments: str) -> str:
 def advise_download(path: PurePath, repo_type: str) -> str:
     """Return a clause that says how to download a missing path if it looks like a Hub id. Empty otherwise."""
     is_id = re.fullmatch(r"\w[\w.-]*/\w[\w.-]*", path.as_posix()) and not os.path.exists(path.parent)
-    if not is_id:
+    if not is_id or path.parts[0] == "runs":  # the default `output`
         return ""
     command = format_command("hf", "download", path.as_posix(), "--repo-type", repo_type, "--local-dir", path)
     return f"; if it is a {repo_type} on the Hugging Face Hub, download it first with `{command}`"

@@ -166,7 +166,7 @@ def _iter_json_rows(path: Path) -> Iterator[DataRow]:
             if not isinstance(values, dict):
                 raise DataError(f'{where}: not a JSON object; write {{"name": "value", ...}} on each line')
             if is_first and not is_list and not text[position:].strip():
-                _reject_wrapped_rows(values, where)
+                _reject_wrapped_rows(values, where, is_json=path.suffix.lower() == ".json")
             is_first = False
             if _is_caption_index(values):
                 yield from _iter_caption_index(path, values)
@@ -186,19 +186,24 @@ def _build_object(items: list[tuple[str, Any]]) -> dict[str, Any]:
     return values
 
 
-def _reject_wrapped_rows(values: Mapping[str, object], where: str) -> None:
-    """Raise DataError if the only object of a file is no row, and has its rows in a field."""
-    if {standardize_name(name) for name in values} & (TEXT_COLUMNS - {"prompts"} | IMAGE_COLUMNS):
-        return
-    for name, items in values.items():
-        first = items[0] if isinstance(items, list) and items else None
-        has_rows = isinstance(first, dict) and not first.keys() & {"role", "from"}  # unlike a conversation
-        has_prompts = isinstance(first, str) and standardize_name(name) == "prompts"
-        if has_rows or has_prompts:
-            raise DataError(
-                f"{where}: the rows are inside the field {short_repr(name)} of an object; give a list of rows: keep "
-                "only the value of that field"
-            )
+def _reject_wrapped_rows(values: Mapping[str, object], where: str, *, is_json: bool) -> None:
+    """Raise DataError if the only object of a file is no row, and has its rows or its columns in fields."""
+    has_row_columns = {standardize_name(name) for name in values} & (TEXT_COLUMNS - {"prompts"} | IMAGE_COLUMNS)
+    first_items = {name: items[0] for name, items in values.items() if isinstance(items, list) and items}
+    objects = {name: item for name, item in first_items.items() if isinstance(item, dict)}
+    fields = [name for name, item in objects.items() if not item.keys() & {"role", "from"}]  # unlike a conversation
+    fields += [name for name in first_items if standardize_name(name) == "prompts" and name not in objects]
+    if fields and not has_row_columns:
+        raise DataError(
+            f"{where}: the rows are inside the field {short_repr(fields[0])} of an object; give a list of rows: keep "
+            "only the value of that field"
+        )
+    has_only_containers = all(value and isinstance(value, list | dict) for value in values.values())
+    if is_json and values and has_only_containers and not objects and not _is_caption_index(values):
+        raise DataError(
+            f'{where}: this object is no row; give a list of rows, as in [{{"prompt": "a cat"}}], which pandas writes '
+            "with to_json(orient='records')"
+        )
 
 
 def _is_caption_index(values: Mapping[str, object]) -> bool:

@@ -10,7 +10,7 @@ from dataclasses import replace
 from raftdiff.core.types import Prompt
 
 # Other symbols can be the whole difference, as between 3-2 and 3*2.
-_SEPARATORS = re.compile(r"""(?:[\s.,;:!?'"_‘’“”«»。、]|(?<=[^\W\d])-(?=[^\W\d]))+""")  # noqa: RUF001
+_SEPARATORS = re.compile(r"""(?:[\s.,;:!?'"_‘’“”«»。、\u200b\ufeff]|(?<=[^\W\d])[-\u2010-\u2014](?=[^\W\d]))+""")  # noqa: RUF001
 
 
 def get_spelling_key(prompt: Prompt) -> str:

@@ -34,6 +34,9 @@ class NamedLora:
 def find_enclosing_run(path: str | Path) -> Path:
     """Return the run folder that a LoRA or another file lies in, or the path itself if there is none."""
     path = expand_path(path)
+    for parent in path.parents[:2]:  # a checkpoint has the config.yaml and the metrics of its run
+        if parent.name == RELATIVE_PATHS.checkpoints.name and RunPaths(parent.parent).metrics.is_file():
+            return parent.parent
     if RunPaths(path).is_run:
         return path
     parents = [path.parent, path.parent.parent] if path.is_file() else [path.parent]

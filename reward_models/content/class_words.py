@@ -11,9 +11,10 @@ from raftdiff.core.reward import PromptRequirement
 # Captions that differ in one of these are told apart by what it refers to.
 RELATIONS = frozenset({"with", "without", "no", "not", "non", "on", "in", "at", "under", "above", "below", "behind"})
 ARTICLES = frozenset({"a", "an", "the", "any"})
-FILLER_WORDS = RELATIONS | ARTICLES | {"of", "and", "or", "is"}
+FILLER_WORDS = RELATIONS | ARTICLES | {"of", "and", "or", "is", "are", "has", "have", "who", "that", "which"}
 IRREGULAR_PLURALS = {"man": "men", "woman": "women", "person": "people", "child": "children"}
 IRREGULAR_SINGULARS = {plural: singular for singular, plural in IRREGULAR_PLURALS.items()}
+MIN_COMPOUND_END = 5  # letters of a word that also counts in "businesswoman". "man" would in "human"
 WITHOUT_SPACES = "\u3040-\u9fff"  # Chinese and Japanese, in which each character counts as a word
 
 
@@ -65,9 +66,12 @@ def require_unnamed_class(
 
 
 def _compile_phrases(phrases: Sequence[str]) -> re.Pattern[str]:
-    """Return a pattern for any of the phrases, in the singular or the plural. Without phrases, it never matches."""
-    forms = sorted({form for phrase in phrases for form in _list_forms(phrase) if phrase}, key=len, reverse=True)
-    return re.compile(rf"\b(?:{'|'.join(map(re.escape, forms)) or '(?!)'})\b")
+    """Return a pattern for the phrases, also inflected or ending a compound. Without phrases, it never matches."""
+    patterns = []
+    for phrase in sorted(filter(None, phrases), key=len, reverse=True):
+        start = r"\w*" if len(phrase) >= MIN_COMPOUND_END else ""
+        patterns += [start + re.escape(form) for form in _list_forms(phrase)]
+    return re.compile(rf"\b(?:{'|'.join(patterns) or '(?!)'})\b")
 
 
 def _normalize(text: str) -> str:
@@ -82,4 +86,5 @@ def _split_words(text: str) -> list[str]:
 def _list_forms(word: str) -> list[str]:
     plurals = [f"{word}s", f"{word}es", re.sub("y$", "ies", word), IRREGULAR_PLURALS.get(word, word)]
     singulars = [re.sub(r"(?<=\w\w[^s])s$", "", word), re.sub("ies$", "y", word), IRREGULAR_SINGULARS.get(word, word)]
-    return [word, *plurals, *singulars]
+    adjectives = [word.removesuffix("e") + ending for ending in ("ed", "er", "est")]
+    return [word, *plurals, *singulars, *adjectives]

@@ -41,7 +41,9 @@ LOG_PROB_ADVICE = (
     "use a server that has them, such as vLLM or llama.cpp, or set its option `logprobs: false` to count every answer "
     "as certain"
 )
-LEADING_ANSWER = re.compile(r"""[*_"'`(\[]*\w+(?:[*_"'`)\].,:;!。]+(?:\s|$)|\s*\n|$)""")  # unlike "No doubt" or "1.5"
+# A first word that stands alone, unlike those of "No doubt" and "1.5".
+LEADING_ANSWER = re.compile(r"""[*_"'`(\[]*\w+(?:[*_"'`)\].,:;!。]+(?:\s|$)|\s*[\n\u2013\u2014]| - |$)""")
+ANSWER_LABEL = re.compile(r"\A\W*(?:answer|the answer is)[*:\s]+", re.IGNORECASE)
 PROBE_MESSAGES = [{"role": "user", "content": "What is the capital of France? Answer with one word."}]
 PROBE_WRONG_ANSWER = "7"  # a model gives it only if the server enforces it
 
@@ -364,6 +366,7 @@ def _to_certain_answer(text: str, answers: Sequence[str]) -> Answer:
 
 def _read_dressed_answer(text: str, answers: Sequence[str]) -> str | None:
     """Return the answer of a reply such as `Yes.`, `**A**` or `No, it is blue`, unless it names another one too."""
+    text = ANSWER_LABEL.sub("", text)
     if not LEADING_ANSWER.match(text):
         return None
     words = [word.lower() if len(word) > 1 else word for word in re.findall(r"\w+", text)]

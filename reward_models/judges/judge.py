@@ -379,6 +379,8 @@ def build_judge(name: str, options: Mapping[str, Json], *, device: str | None = 
     Raises:
         ConfigError: the judge or an option is unknown, or an option is missing.
     """
+    if ":" in name:
+        raise ConfigError(f"the judge {name!r} names code: register it as an entry point (docs/extending.md)")
     judge_class = JUDGES.load(name)
     if device and "device" in inspect.signature(judge_class).parameters:
         options = {"device": device, **options}

@@ -17,7 +17,8 @@ def split(**settings) -> list[list[str]]:
 
 
 @pytest.mark.parametrize(
-    "spelling", ["A red circle", "a red circle.", "a  red circle", "a red-circle", "a, red_circle"]
+    "spelling",
+    ["A red circle", "a red circle.", "a  red circle", "a red-circle", "a, red_circle", "a red\u2011circle\u200b"],
 )
 def test_spelling_of_held_out_prompt_is_not_trained_on(spelling):
     sides = split(prompts={"source": [spelling, "a cross"]}, evaluation={"prompts": ["a red circle"]})

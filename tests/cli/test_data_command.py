@@ -124,6 +124,21 @@ def test_advice_on_wrapped_rows_gives_the_rows(tmp_path, field, rows):
     assert [prompt.text for prompt in load_prompts(write_rows(file, rows))] == ["a", "c"]
 
 
+@pytest.mark.parametrize(
+    "content",
+    [
+        {"data": {"rows": [{"prompt": "a"}]}},
+        {"data": ["a", "c"]},
+        {"0": {"prompt": "a"}, "1": {"prompt": "c"}},
+        {"prompt": ["a", "c"], "completion": ["b", "d"]},
+        {"prompt": {"0": "a", "1": "c"}},  # the default of pandas
+        {"columns": ["prompt"], "data": [["a"], ["c"]]},
+    ],
+)
+def test_other_objects_of_rows_or_columns_are_to_become_a_list_of_rows(tmp_path, content):
+    assert "give a list of rows" in run_cli_failing("data", write_rows(tmp_path / "rows.json", content))
+
+
 @pytest.mark.parametrize("size", [(12_000, 9_000), (16_320, 12_240)])
 def test_photo_of_a_phone_with_too_many_pixels_is_to_be_scaled_down(tmp_path, monkeypatch, size):
     monkeypatch.chdir(tmp_path)

@@ -82,13 +82,19 @@ def test_valid_yaml_is_parsed():
     assert parse_yaml("[" * inside + "1" + "]" * inside, where="") is not None
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_file_is_read_as_powershell_writes_it(tmp_path, encoding):
+    (tmp_path / "run.yaml").write_bytes("name: café\r\n".encode(encoding))
+    assert read_yaml(tmp_path / "run.yaml") == {"name": "café"}
+
+
 def test_invalid_path_folder_and_encoding_are_rejected(tmp_path):
-    (tmp_path / "wide.yaml").write_bytes("a: 1".encode("utf-16"))
+    (tmp_path / "latin.yaml").write_bytes("a: café".encode("cp1252"))
     for path, reason in (
         (tmp_path, "Is a directory"),
         (tmp_path / "none", "no such file"),
         ("a\0b", "embedded null"),
-        (tmp_path / "wide.yaml", "save it as UTF-8"),
+        (tmp_path / "latin.yaml", "save it as UTF-8"),
     ):
         with pytest.raises(ConfigError, match=reason):
             read_yaml(path)

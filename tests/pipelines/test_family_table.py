@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import diffusers
 import pytest
 
@@ -10,7 +12,7 @@ from raftdiff.assembly.build import build
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.diffusion import label_pipelines
-from raftdiff.pipelines.diffusion.families import FAMILIES, Family, get_family
+from raftdiff.pipelines.diffusion.families import FAMILIES, FP16_OVERFLOWS, Family, check_fp16_supported, get_family
 from raftdiff.pipelines.diffusion.introspection import check_pipeline
 from support.cli import run_cli_failing
 from support.families import make_pipeline, make_policy
@@ -90,3 +92,16 @@ def test_z_image_in_fp16_is_rejected_before_its_weights_are_read(tmp_path, setti
     config = RunConfig(**settings | {"model": model}, output=str(tmp_path / "runs"))
     with pytest.raises(ConfigError, match="NaN in fp16"):
         build(config)
+
+
+@pytest.mark.parametrize("name", ["Lumina2Pipeline", "HiDreamImageTransformer2DModel", "Flux3ModularPipeline"])
+def test_models_that_comfyui_keeps_out_of_fp16_are_rejected(name):
+    with pytest.raises(ConfigError, match="NaN in fp16"):
+        check_fp16_supported(name)
+
+
+@pytest.mark.parametrize(
+    "name", ["StableDiffusionXLPipeline", "FluxPipeline", "Flux2KleinPipeline", "AnimateDiffPipeline"]
+)
+def test_other_models_take_fp16(name):
+    assert not any(re.match(pattern, name) for pattern in FP16_OVERFLOWS.values())

@@ -55,8 +55,20 @@ pytestmark = NEEDS_GPU
 
 # Sana's linear attention leaves the range of fp16 under autocast.
 PRECISIONS = dict(zip([name for name in FAMILIES if name not in MODULAR], cycle(["bf16", "fp16"]))) | {"sana": "bf16"}
-PRECISIONS |= {"z-image": "bf16", "anima": "bf16", "flux3-klein": "fp16", "flux3-klein-distilled": "bf16"}
-PRECISIONS |= {name: "bf16" for name in PRECISIONS if "qwen" in name}
+PRECISIONS |= {"z-image": "bf16", "anima": "bf16", "flux3-klein": "bf16", "flux3-klein-distilled": "bf16"}
+WITHOUT_FP16 = (
+    "qwen",
+    "lumina2",
+    "hidream",
+    "hunyuan-image",
+    "kandinsky5",
+    "ideogram",
+    "ernie",
+    "joy",
+    "fibo2",
+    "flux-fill",
+)
+PRECISIONS |= {name: "bf16" for name in PRECISIONS if name.startswith(WITHOUT_FP16)}
 
 
 @pytest.fixture(autouse=True)

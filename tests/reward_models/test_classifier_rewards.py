@@ -93,6 +93,7 @@ def test_balance_needs_a_positive_target_for_each_class(targets):
         ("", True),
         ("A Woman's desk", False),
         ("two men", False),
+        ("two businesswomen", False),
         ("1girl, solo", False),
         ("the first  ladies", False),
         ("a lady", True),
@@ -104,6 +105,19 @@ def test_balance_leaves_out_prompts_that_name_a_class(prompt, is_counted):
         {"classes": classes, "targets": None, "skip_words": ["girl", "First Lady"]}
     )
     assert requirement.check([Prompt(text=prompt)]) == [is_counted]
+
+
+@pytest.mark.parametrize(
+    ("classes", "naming"),
+    [
+        (["a person with a beard", "a person without a beard"], "a bearded judge"),
+        (["a young person", "an old person"], "an older judge"),
+        (["a smiling person", "a person who is not smiling"], "a smiling judge"),
+    ],
+)
+def test_balance_leaves_out_other_forms_of_a_class_word(classes, naming):
+    requirement = BalanceReward.get_requirement({"classes": classes, "targets": None, "skip_words": []})
+    assert requirement.check([Prompt(text=naming), Prompt(text="a judge who holds a folder")]) == [False, True]
 
 
 GLASSES = ["a person with glasses", "a person without glasses"]

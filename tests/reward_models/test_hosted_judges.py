@@ -117,6 +117,8 @@ def test_lasting_rate_limit_stops_the_run(tmp_path):
         make_error(429, "Your balance is empty", code="credit_balance_exhausted"),
         make_error(429, "Limit reached", code="project_spend_limit_exceeded"),
         make_error(429, "Limit reached", code=None, type="organization_usage_limit_exceeded"),
+        make_error(429, "Limit reached", code="organization_spend_limit_exceeded"),
+        make_error(429, "Limit reached", code="enforced_spend_limit_reached"),
         make_error(429, "No quota", code=None, type="insufficient_quota"),
         make_error(402, "Insufficient credits", code=402),
         make_gemini_limit("GenerateRequestsPerDayPerProjectPerModel"),
@@ -146,7 +148,7 @@ def test_overloaded_service_works_when_it_is_asked_later(tmp_path):
     ("text", "expected"),
     [
         *((text, "Yes") for text in ("Yes.", "**Yes**", "YES!", '"yes"', "Yes, it is red.", "Yes\nIt is red.")),
-        ("No.", "No"),
+        *((text, "No") for text in ("No.", "No - it is blue", "**Answer:** No", "The answer is no.")),
         *((text, None) for text in ("No doubt.", "Yes, or no.", "Yes/No", "Yes?", "Maybe.")),
     ],
 )

@@ -11,7 +11,7 @@ from pydantic import BaseModel, Field
 RATE_LIMIT_STATUS = 429
 PAYMENT_REQUIRED_STATUS = 402  # OpenRouter's, for an account without credit
 # OpenAI's codes and types for an account that is empty, or at a limit of its spending or usage
-NO_QUOTA = re.compile(r"insufficient_quota|credit_balance_exhausted|billing_\w+|\w+_limit_exceeded")
+NO_QUOTA = re.compile(r"insufficient_quota|credit_balance_exhausted|billing_\w+|\w+_limit_(exceeded|reached)")
 PASSING_LIMIT = re.compile(r"rate_|concurren|context|token|request")  # per minute, or for one request
 DAILY_QUOTA = "PerDay"  # in the ids of Gemini's quotas, such as GenerateRequestsPerDayPerProjectPerModel
 

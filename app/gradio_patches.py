@@ -17,7 +17,7 @@ from starlette.responses import PlainTextResponse, RedirectResponse, Response
 
 from raftdiff.app.tabs.widgets import Value
 from raftdiff.core.errors import ConfigError, RaftdiffError
-from raftdiff.data.rows import is_valid_text
+from raftdiff.data.values import is_valid_text
 
 from .messages import format_error
 from .security import SIGN_OUT, SecurityMiddleware

@@ -19,9 +19,9 @@ import raftdiff
 from raftdiff.config.loading import parse_config
 from raftdiff.config.photo_classes import CAPTIONS
 from raftdiff.core.types import Sample
+from tools.docs.photo_outcomes import BEST_OF, OwnImages
 
 from .datasets import write_table
-from .photo_outcomes import BEST_OF, OwnImages
 
 BATCH_SIZE = 32
 FIRST_SEED = 900_000

@@ -33,11 +33,11 @@ from raftdiff.reward_models.content.classes import ZeroShotReward
 from raftdiff.storage.samples import open_evaluation_store
 from raftdiff.workflows.photo_demo import prefer_bf16_on_cpu
 from raftdiff.workflows.report import rewrite_report
+from tools.docs.photo_outcomes import COLUMNS, OUTCOME_FILE, OWN_COLUMNS, Outcome, format_own_rows, format_rows, plot
 
 from .common import apply_assignments, build_parser, print_table, run_or_resume
 from .cpu_time import read_round_seconds
 from .datasets import TABLE, find_dataset
-from .photo_outcomes import COLUMNS, OUTCOME_FILE, OWN_COLUMNS, Outcome, format_own_rows, format_rows, plot
 from .photo_pool import Classified, compare_with_own_images, load_pool, write_pairs
 
 ROUND_IMAGES = 32

@@ -12,7 +12,7 @@ import gradio as gr
 from gradio.blocks import Block
 from gradio.events import Dependency
 
-from raftdiff.data.rows import is_valid_text
+from raftdiff.data.values import is_valid_text
 
 Value = Any
 """The value of a Gradio component, as an event handler receives it."""

@@ -16,7 +16,7 @@ from raftdiff.config.schema import RunConfig, TrajectorySampler
 from raftdiff.core.errors import ConfigError, short_repr
 from raftdiff.core.policy import Kwargs
 from raftdiff.core.types import Prompt, Sample
-from raftdiff.data.rows import validate_text
+from raftdiff.data.values import validate_text
 from raftdiff.data.webui_syntax import has_emphasis, strip_webui_syntax
 from raftdiff.pipelines.pipeline_utils import get_device
 from raftdiff.pipelines.sampler import PipelineSampler, SamplingContext, warn_truncated

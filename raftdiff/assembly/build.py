@@ -35,8 +35,9 @@ from raftdiff.runtime.devices.memory import OffloadManager
 from raftdiff.runtime.devices.precision import DTYPES
 from raftdiff.runtime.devices.torch_state import default_torch_state, use_fast_kernels
 from raftdiff.runtime.network.hub_kernels import block_hub_kernels
-from raftdiff.runtime.processes.distributed import check_shared_folder, detect_lost_peers
+from raftdiff.runtime.processes.peers import detect_lost_peers
 from raftdiff.runtime.processes.sharding import shard_model, should_shard
+from raftdiff.runtime.processes.shared_folders import check_shared_folder
 from raftdiff.stages.context import Display, LoggingDisplay
 from raftdiff.storage.cache import Cache
 

@@ -31,8 +31,9 @@ from raftdiff.reporting.result import Result
 from raftdiff.reporting.shares import list_share_lines
 from raftdiff.reporting.strengths import build_strength_table
 from raftdiff.reporting.tables import build_results_table
-from raftdiff.runtime.processes.distributed import check_shared_folder, detect_lost_peers
+from raftdiff.runtime.processes.peers import detect_lost_peers
 from raftdiff.runtime.processes.programs import get_rank
+from raftdiff.runtime.processes.shared_folders import check_shared_folder
 from raftdiff.runtime.processes.terminal import Console
 from raftdiff.storage.object_store import download_path
 from raftdiff.storage.remote_copy import fetch_run

@@ -8,11 +8,12 @@ from pathlib import Path, PurePath
 
 from raftdiff.core.errors import DataError
 
+from .file_names import normalize_filename
 from .image_folders import iter_directories
 from .images import IMAGE_EXTENSIONS
 from .notices import log_once
 from .readers import READERS, iter_file_rows
-from .rows import CAPTION_COLUMNS, IMAGE_COLUMNS, find_column, normalize_filename
+from .rows import CAPTION_COLUMNS, IMAGE_COLUMNS, find_column
 
 KOHYA_FILES = ("meta_cap.json", "meta_cap_dd.json", "meta_clean.json", "meta_lat.json")
 """Each of kohya's scripts for fine-tuning writes the next of these from the one before."""

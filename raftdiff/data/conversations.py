@@ -10,7 +10,8 @@ from collections.abc import Iterator, Sequence
 from raftdiff.core.errors import DataError, short_repr
 from raftdiff.core.types import Json, Message, Prompt
 
-from .rows import DataRow, as_json, locate_column, validate_text
+from .rows import DataRow
+from .values import as_json, locate_column, validate_text
 
 PAIR_COLUMNS = ("chosen", "rejected")
 SYSTEM_COLUMN = "system"

@@ -16,9 +16,10 @@ from typing import NamedTuple
 from raftdiff.core.errors import DataError, truncate
 from raftdiff.storage.file_errors import wrap_read_errors
 
+from .file_names import normalize_filename
 from .images import IMAGE_EXTENSIONS, open_image
 from .prompt_metadata import extract_prompt, parse_webui_prompt
-from .rows import DataRow, normalize_filename
+from .rows import DataRow
 from .text_files import iter_lines, normalize_text
 
 CAPTION_EXTENSIONS = (".txt", ".caption")

@@ -18,8 +18,9 @@ from raftdiff.storage.file_errors import wrap_read_errors
 from raftdiff.storage.files import write_file
 from raftdiff.storage.images import read_image_bytes
 
+from .file_names import find_file
 from .images import decode_image, read_image_size, to_tensor
-from .rows import find_file, resolve_content
+from .rows import resolve_content
 
 NUM_CHECKED_MASKS = 100  # a wrong column shows in the first ones
 EDIT_IMAGE_ARGUMENTS = ("image", "mask_image", "control_image")

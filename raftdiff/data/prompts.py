@@ -27,9 +27,10 @@ from .conversations import build_text_prompt, has_messages, read_conversation_pr
 from .input_images import parse_input_images
 from .notices import log_once
 from .readers import LINE_COLUMN, READERS
-from .rows import DataRow, as_json, locate_column, validate_text
+from .rows import DataRow
 from .sources import DataSource, find_source
 from .text_layouts import convert_prompt
+from .values import as_json, locate_column, validate_text
 from .webui_syntax import check_supported_syntax, expand_choices, has_emphasis, strip_webui_syntax
 
 logger = logging.getLogger(__name__)

@@ -21,10 +21,12 @@ from raftdiff.storage.file_errors import wrap_read_errors
 
 from .columns import TEXT_COLUMNS, standardize_columns, standardize_name
 from .csv_tables import MAX_TITLE_LINES, iter_csv_rows
+from .file_names import normalize_filename
 from .image_folders import iter_directories
 from .images import IMAGE_EXTENSIONS
-from .rows import IMAGE_COLUMNS, MAX_DEPTH, ROW_BUFFER_SIZE, DataRow, LazyValue, normalize_filename
+from .rows import IMAGE_COLUMNS, ROW_BUFFER_SIZE, DataRow, LazyValue
 from .text_files import CODE_FENCE, MAX_RECORD_LENGTH, iter_lines, normalize_text, open_text
+from .values import MAX_DEPTH
 
 if TYPE_CHECKING:
     import pyarrow as pa

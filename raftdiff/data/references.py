@@ -21,6 +21,7 @@ from raftdiff.storage.file_errors import wrap_read_errors
 
 from .caption_tables import find_caption_tables, is_metadata_table
 from .captions import TrainingData, assign_concepts
+from .file_names import find_file
 from .image_folders import (
     CAPTION_EXTENSIONS,
     MIN_GOOD_RATING,
@@ -32,7 +33,8 @@ from .image_folders import (
 from .images import FORMATS, decode_image
 from .notices import log_once
 from .readers import iter_file_rows
-from .rows import DataRow, find_file, validate_text
+from .rows import DataRow
+from .values import validate_text
 from .webui_syntax import escape_brackets
 
 logger = logging.getLogger(__name__)

@@ -1,28 +1,22 @@
-"""Rows of the user's files, and checks of their values. Errors are one line that names the file and the row."""
+"""Rows of the user's files, with their columns and images. Errors are one line that names the file and the row."""
 
 from __future__ import annotations
 
-import os
-import re
-import unicodedata
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from datetime import date, time, timedelta
-from decimal import Decimal
-from functools import lru_cache
 from pathlib import Path
 from typing import Literal
 
 from raftdiff.config.schema import DataColumn
 from raftdiff.core.errors import DataError, short_repr, truncate
-from raftdiff.core.fields import convert_numeric
 from raftdiff.storage.file_errors import wrap_read_errors
 
+from .file_names import find_file
 from .images import IMAGE_EXTENSIONS
+from .values import as_json, locate_column, validate_text
 from .webui_syntax import expand_choices, strip_webui_syntax
 
-MAX_DEPTH = 100  # levels of nested lists and objects
 IMAGE_COLUMNS = {"image", "file_name", "image_path", "file_path", *(extension[1:] for extension in IMAGE_EXTENSIONS)}
 """The names of a column with the image of a row. In WebDataset shards they are the extensions of the files."""
 CAPTION_COLUMNS = ("caption", "text", "prompt")
@@ -32,9 +26,6 @@ Uncaptioned = Literal["skip", "empty"] | None
 InvalidReason = Literal["no preference", "no caption"]
 ROW_BUFFER_SIZE = 32
 """The number of rows before the current one whose bytes can still be read."""
-
-_INVALID_CHARACTER = re.compile("[\0\ud800-\udfff]")
-_LONG_RUN_OF_MARKS = re.compile(r"([^\w\s]{64,})")
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,16 +177,6 @@ def find_column(columns: Collection[str], name: str) -> str | None:
     return next((column for column in columns if normalize_column(column).replace("_", "") == wanted), None)
 
 
-def locate_column(where: str, column: object) -> str:
-    """Format the location of a value for an error message.
-
-    Args:
-        where: the file and the row.
-        column: the name of the column. It comes from the file, so it may be long or contain line breaks.
-    """
-    return f"{where}: {truncate(str(column), 100)}"
-
-
 def resolve_content(value: object, where: str) -> object:
     """Read a `LazyValue`, and unwrap the struct in which `datasets` stores an image.
 
@@ -220,111 +201,3 @@ def _resolve_inside(folder: Path, name: str, where: str) -> Path:
         if file.is_relative_to(folder.resolve()) and file.is_file():
             return file
     raise DataError(f"{where}: there is no image {short_repr(name)} in {folder}")
-
-
-def as_json(value: object, where: str, *, depth: int = 0) -> object:
-    """Convert a value of a row to JSON types.
-
-    Args:
-        value: the value.
-        where: the row and the column, for the error message.
-        depth: the nesting level of `value`, for recursive calls.
-
-    Returns:
-        The value with dates, times, decimals and paths as strings, and tuples and arrays as lists.
-
-    Raises:
-        DataError: the value contains bytes or half of a surrogate pair, or it is nested too deeply.
-    """
-    if depth > MAX_DEPTH:
-        raise DataError(f"{where}: lists and objects are nested more than {MAX_DEPTH} levels deep")
-    value = convert_numeric(value)
-    if value is None or isinstance(value, bool | int | float):
-        return value
-    if isinstance(value, str | os.PathLike):
-        return validate_text(os.fsdecode(value), where)
-    if isinstance(value, date | time | timedelta | Decimal):
-        return str(value)
-    if isinstance(value, dict):
-        return {validate_text(str(key), where): as_json(item, where, depth=depth + 1) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [as_json(item, where, depth=depth + 1) for item in value]
-    raise DataError(f"{where}: {short_repr(value)} is neither text nor a number; convert it to one of these")
-
-
-def is_valid_text(text: str) -> bool:
-    """Return True if a text can be encoded as UTF-8 and has no NUL character."""
-    return _INVALID_CHARACTER.search(text) is None
-
-
-def compose_accents(text: str) -> str:
-    """Convert a text to Unicode form NFC, except for long runs of marks, which it would sort in quadratic time."""
-    parts = _LONG_RUN_OF_MARKS.split(text)
-    parts[::2] = [unicodedata.normalize("NFC", part) for part in parts[::2]]
-    return "".join(parts)
-
-
-def validate_text(text: str, where: str) -> str:
-    """Check a text as `is_valid_text` does.
-
-    Args:
-        text: any string. Decode files with `errors="surrogateescape"`, so that the error can name an invalid byte.
-        where: the file or row, for the error message.
-
-    Raises:
-        DataError: the text has an invalid character. The message names it.
-    """
-    match = _INVALID_CHARACTER.search(text)
-    if match is None:
-        return text
-    code = ord(match[0])
-    if code == 0:
-        problem = "a NUL character"
-    elif 0xDC80 <= code <= 0xDCFF:
-        problem = f"the byte 0x{code - 0xDC00:02x}, which is not UTF-8"
-    else:
-        problem = f"half of a surrogate pair, U+{code:04X}"
-    raise DataError(f"{where}: {problem}; save it as UTF-8 text (is this a text file?)")
-
-
-# -- names of files that were written on another system ---------------------------------------------------------------
-
-
-def normalize_filename(name: str) -> str:
-    """Remove the differences that Windows and macOS ignore in file names.
-
-    Returns:
-        The name in Unicode form NFC, case-folded, without surrounding spaces, and with plain spaces for no-break ones.
-    """
-    return compose_accents(name).casefold().replace("\xa0", " ").strip()
-
-
-def find_file(folder: Path, name: str) -> Path:
-    """Find a file whose name may have been written on Windows or macOS.
-
-    Args:
-        folder: the folder that `name` is relative to.
-        name: the path. If it does not exist, backslashes count as separators, and each component may match a single
-            entry after `normalize_filename`.
-
-    Returns:
-        The matching path, or `folder / name` if there is none.
-    """
-    exact = folder / name
-    if exact.exists():
-        return exact
-    path = folder
-    for component in re.split(r"[\\/]", name):
-        index = _index_folder(path, path.stat().st_mtime_ns) if path.is_dir() else {}
-        matches = index.get(normalize_filename(component), [])
-        path /= matches[0] if len(matches) == 1 else component
-    return path if path.exists() else exact
-
-
-@lru_cache(maxsize=16)
-def _index_folder(folder: Path, mtime_ns: int) -> dict[str, list[str]]:
-    """Group the names in a folder by their normalized form. `mtime_ns` only invalidates the cache."""
-    names: dict[str, list[str]] = {}
-    for name in os.listdir(folder):
-        names.setdefault(normalize_filename(name), []).append(name)
-    return names

@@ -14,7 +14,7 @@ import charset_normalizer
 from raftdiff.core.errors import DataError
 
 from .notices import log_once
-from .rows import compose_accents, validate_text
+from .values import compose_accents, validate_text
 
 MAX_RECORD_LENGTH = 1 << 24  # characters of a line or an object; longer ones could fill the memory
 SAMPLE_SIZE = 1 << 20  # bytes that decide the encoding

@@ -43,8 +43,9 @@ from raftdiff.core.types import StageCost
 from raftdiff.runtime.checks import read_checks
 from raftdiff.runtime.devices.gpu_memory import prevent_spilling
 from raftdiff.runtime.devices.torch_state import use_fast_kernels
-from raftdiff.runtime.processes.distributed import broadcast, check_shared_folder
+from raftdiff.runtime.processes.distributed import broadcast
 from raftdiff.runtime.processes.interrupts import Interrupted
+from raftdiff.runtime.processes.shared_folders import check_shared_folder
 from raftdiff.stages.context import Context, Display
 from raftdiff.stages.generation import list_stored_jobs, make_round_jobs
 from raftdiff.stages.sampling import choose_prompts

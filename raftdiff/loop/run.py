@@ -25,8 +25,8 @@ from raftdiff.reporting.tracking import Tracker
 from raftdiff.runtime.checks import CheckLog
 from raftdiff.runtime.cost_tracker import CostTracker
 from raftdiff.runtime.devices.batches import AdaptiveBatcher
-from raftdiff.runtime.processes.distributed import detect_lost_peers
 from raftdiff.runtime.processes.interrupts import StopRequest, handle_stop_signals
+from raftdiff.runtime.processes.peers import detect_lost_peers
 from raftdiff.runtime.processes.sample_batches import make_probe_batcher
 from raftdiff.stages.base_cache import cache_base_images
 from raftdiff.stages.context import Context, Display, LoggingDisplay

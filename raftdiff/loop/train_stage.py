@@ -11,7 +11,7 @@ from raftdiff.core.reward_history import RewardHistory
 from raftdiff.core.types import Evaluation, Example, Group, RoundReport
 from raftdiff.functional.objectives import compute_base_moments
 from raftdiff.reward_models.scoring import compute_differentiable_reward
-from raftdiff.runtime.processes.distributed import any_process
+from raftdiff.runtime.processes.reductions import any_process
 from raftdiff.stages.context import Context
 from raftdiff.training.gradients import ImageRewardFn
 

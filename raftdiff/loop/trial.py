@@ -25,7 +25,8 @@ from raftdiff.reward_models.scoring import compute_differentiable_reward, score_
 from raftdiff.runtime.checks import Check, report_check
 from raftdiff.runtime.devices.batches import is_out_of_memory
 from raftdiff.runtime.isolation import copy_with_state, fork_global_rngs
-from raftdiff.runtime.processes.distributed import any_process, detect_lost_peers
+from raftdiff.runtime.processes.peers import detect_lost_peers
+from raftdiff.runtime.processes.reductions import any_process
 from raftdiff.stages.generation import make_held_out_jobs, make_round_jobs, sample_rollouts
 from raftdiff.training.learner import Learner
 from raftdiff.verdict.validity import check_finite

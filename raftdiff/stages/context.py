@@ -17,8 +17,8 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import RoundReport, Sample, StageCost
 from raftdiff.runtime.cost_tracker import CostTracker, TimeBudget
 from raftdiff.runtime.devices.batches import AdaptiveBatcher
-from raftdiff.runtime.processes.distributed import all_reduce_sum
 from raftdiff.runtime.processes.interrupts import StopRequest
+from raftdiff.runtime.processes.reductions import all_reduce_sum
 from raftdiff.storage.background import BackgroundWriter
 from raftdiff.storage.samples import SampleStore, open_evaluation_store
 from raftdiff.verdict.diversity import Signature

@@ -24,8 +24,8 @@ from raftdiff.reward_models.requirements import check_any_prompt_has_reward, che
 from raftdiff.reward_models.scoring import BatchedFeatures, mask_inapplicable
 from raftdiff.runtime.devices.batches import explain_out_of_memory
 from raftdiff.runtime.devices.torch_state import default_torch_state
-from raftdiff.runtime.processes.distributed import shared_temporary_directory
 from raftdiff.runtime.processes.sample_batches import make_probe_batcher
+from raftdiff.runtime.processes.shared_folders import shared_temporary_directory
 from raftdiff.storage.samples import SampleStore
 from raftdiff.verdict.diversity import Signature
 from raftdiff.verdict.evaluation import compute_statistics, summarize_evaluation

@@ -27,7 +27,7 @@ from raftdiff.core.policy import FP32_ROUNDING, ImagePolicy, Policy, TextPolicy
 from raftdiff.core.types import Sample, TrainingNoise
 from raftdiff.functional.losses import kl_estimate, mean_square
 from raftdiff.runtime.devices.batches import AdaptiveBatcher, group_indices
-from raftdiff.runtime.processes.distributed import all_reduce_mean
+from raftdiff.runtime.processes.reductions import all_reduce_mean
 from raftdiff.storage.sample_shards import read_tensors
 
 from .step_size import NUM_NOISE_BANDS

@@ -24,12 +24,7 @@ from raftdiff.core.types import Batch, Example, TrainingNoise
 from raftdiff.runtime.devices.batches import group_indices, halve_batch_size, is_out_of_memory
 from raftdiff.runtime.devices.memory import to_device
 from raftdiff.runtime.isolation import seed_torch_rngs
-from raftdiff.runtime.processes.distributed import (
-    all_reduce_gradients,
-    all_reduce_mean,
-    all_reduce_metrics,
-    any_process,
-)
+from raftdiff.runtime.processes.reductions import all_reduce_gradients, all_reduce_mean, all_reduce_metrics, any_process
 from raftdiff.runtime.processes.sharding import should_shard
 from raftdiff.storage.sample_shards import read_examples
 

@@ -24,7 +24,7 @@ from raftdiff.core.types import Batch, Example
 from raftdiff.functional.colors import ColorMatcher, stress_colors
 from raftdiff.functional.losses import mean_square
 from raftdiff.runtime.devices.memory import to_device
-from raftdiff.runtime.processes.distributed import all_reduce_tensors
+from raftdiff.runtime.processes.reductions import all_reduce_tensors
 from raftdiff.runtime.processes.sharding import should_shard
 from raftdiff.storage.sample_shards import read_examples
 

@@ -24,7 +24,7 @@ from raftdiff.reporting.strengths import StrengthComparison
 from raftdiff.runtime.devices.batches import explain_out_of_memory
 from raftdiff.runtime.devices.torch_state import default_torch_state
 from raftdiff.runtime.network.hub_kernels import block_hub_kernels
-from raftdiff.runtime.processes.distributed import detect_lost_peers
+from raftdiff.runtime.processes.peers import detect_lost_peers
 from raftdiff.storage.run_status import is_finished
 from raftdiff.verdict.verdict import Verdict
 

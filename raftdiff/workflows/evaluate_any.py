@@ -47,9 +47,9 @@ from raftdiff.reward_models.requirements import (
     list_columns,
 )
 from raftdiff.runtime.checks import CheckLog
-from raftdiff.runtime.processes.distributed import shared_temporary_directory
 from raftdiff.runtime.processes.interrupts import handle_stop_signals
 from raftdiff.runtime.processes.sample_batches import make_probe_batcher
+from raftdiff.runtime.processes.shared_folders import shared_temporary_directory
 from raftdiff.stages.context import Context, Display
 from raftdiff.verdict.history import History
 from raftdiff.verdict.verdict import Verdict, judge_model

@@ -19,9 +19,10 @@ from raftdiff.reporting.base_report import write_base_report
 from raftdiff.runtime.devices.batches import explain_out_of_memory
 from raftdiff.runtime.devices.torch_state import default_torch_state
 from raftdiff.runtime.network.hub_kernels import block_hub_kernels
-from raftdiff.runtime.processes.distributed import detect_lost_peers, shared_temporary_directory
 from raftdiff.runtime.processes.interrupts import handle_stop_signals
+from raftdiff.runtime.processes.peers import detect_lost_peers
 from raftdiff.runtime.processes.sample_batches import make_probe_batcher
+from raftdiff.runtime.processes.shared_folders import shared_temporary_directory
 from raftdiff.stages.context import Context, Display
 from raftdiff.stages.evaluate import evaluate
 from raftdiff.storage.file_errors import wrap_os_errors

@@ -13,7 +13,7 @@ from accelerate.commands.launch import launch_command_parser
 from accelerate.utils import patch_environment, prepare_simple_launcher_cmd_env
 
 from raftdiff.config.loading import load_config
-from raftdiff.runtime.processes.distributed import detect_lost_peers
+from raftdiff.runtime.processes.peers import detect_lost_peers
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.run_status import is_finished
 from support.cli import run_cli

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from benchmarks.photo_outcomes import OUTCOME_FILE, OWN_COLUMNS, Outcome, format_own_rows
+from .photo_outcomes import OUTCOME_FILE, OWN_COLUMNS, Outcome, format_own_rows
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = DOCS / "results.md"

@@ -24,8 +24,9 @@ from raftdiff.core.types import FinalPart, PairedEvaluation, Prompt, Sample
 from raftdiff.loop.evaluation_size import count_full_size_ratio
 from raftdiff.loop.run import Run
 from raftdiff.runtime.devices.batches import explain_out_of_memory
-from raftdiff.runtime.processes.distributed import detect_lost_peers, shared_temporary_directory
 from raftdiff.runtime.processes.interrupts import handle_stop_signals
+from raftdiff.runtime.processes.peers import detect_lost_peers
+from raftdiff.runtime.processes.shared_folders import shared_temporary_directory
 from raftdiff.stages.context import Context
 from raftdiff.stages.evaluate import evaluate
 from raftdiff.stages.generation import make_evaluation_jobs, run_jobs

@@ -13,7 +13,7 @@ from raftdiff.core.types import Sample, TrainingNoise
 from raftdiff.functional.seeds import derive_sample_seed
 from raftdiff.loop.run import Run
 from raftdiff.loop.stop_conditions import HELD_OUT_LOSS
-from raftdiff.runtime.processes.distributed import all_reduce_mean
+from raftdiff.runtime.processes.reductions import all_reduce_mean
 from raftdiff.stages.context import Context
 from raftdiff.storage.sample_shards import read_examples
 

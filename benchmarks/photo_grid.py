@@ -1,6 +1,6 @@
 """Show the first held-out images of some runs on the photos, for README and for the app.
 
-    python -m tools.docs.make_photo_grid runs/benchmarks/photos/current-raft-{car,horse,frog}-0
+    python -m benchmarks.photo_grid runs/benchmarks/photos/current-raft-{car,horse,frog}-0
 
 The runs are those of `benchmarks.photos`, for different classes. The first row has the base model's images for the
 first run's seeds. Above each run are the base model's own images of its class.
@@ -17,12 +17,13 @@ from safetensors.torch import load_file
 from torchvision.transforms.functional import to_pil_image
 from torchvision.utils import make_grid
 
-from benchmarks.photo_outcomes import OUTCOME_FILE, Outcome
-from benchmarks.photo_pool import Classified
 from raftdiff.config.photo_classes import CAPTIONS
 from raftdiff.storage.samples import open_evaluation_store
+from tools.docs.photo_outcomes import OUTCOME_FILE, Outcome
 
-ROOT = Path(__file__).parents[2]
+from .photo_pool import Classified
+
+ROOT = Path(__file__).parents[1]
 NUM_IMAGES = 16
 NUM_APP_IMAGES = 8  # of the base model and of the first run
 

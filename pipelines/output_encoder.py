@@ -35,12 +35,7 @@ class OutputEncoder(ABC):
 
     @abstractmethod
     def encode(self, prompts: Sequence[Prompt], outputs: Sequence[Any]) -> list[Sample]:
-        """Encode user-supplied outputs as training samples.
-
-        Args:
-            prompts: the prompt of each output.
-            outputs: images or texts, as `read` returns them.
-        """
+        """Encode user-supplied outputs as training samples."""
 
     @abstractmethod
     def compute_hash(self) -> str:

@@ -68,10 +68,6 @@ class PipelinePolicy(SamplerWrapper, Policy):
     def check_run(self, algorithm: Algorithm, teacher: Sampler | None = None) -> None:
         """Check that the model can be trained as configured. Called before anything is sampled.
 
-        Args:
-            algorithm: the algorithm of the run.
-            teacher: the model that generates the training samples, if it is not the policy.
-
         Raises:
             ConfigError: the model cannot be trained by `algorithm`, or cannot learn from `teacher`.
         """

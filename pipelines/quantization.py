@@ -94,9 +94,6 @@ def build_pipeline_quantization(model: ModelConfig, path: str, device: str) -> A
 
     It quantizes the denoiser and the text encoders, except CLIP encoders and those that `model.offload` keeps in host
     memory.
-
-    Returns:
-        A `PipelineQuantizationConfig`, or None without `model.quantization`.
     """
     if model.quantization in UNQUANTIZED:
         return None

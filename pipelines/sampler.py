@@ -93,12 +93,7 @@ class PipelineSampler(Sampler):
         return None
 
     def open_prompt_cache(self, cache: Cache, about: str) -> None:
-        """Share encoded prompts and input images with other processes and runs, if the model has frozen encoders.
-
-        Args:
-            cache: where to store them.
-            about: the description of the entry, in one line.
-        """
+        """Share encoded prompts and input images with other processes and runs, if the model has frozen encoders."""
         return None
 
     def count_truncated(self, prompts: Sequence[Prompt]) -> tuple[int, int]:
@@ -111,13 +106,6 @@ class PipelineSampler(Sampler):
 
     def run_batched(self, rows: int, sample: Callable[[slice], Sequence[Row]]) -> list[Row]:
         """Process rows in batches that fit into memory, and keep the size that fits in `batch_size`.
-
-        Args:
-            rows: the number of rows.
-            sample: returns one result for each row in a slice of `range(rows)`.
-
-        Returns:
-            The results of all rows, in order.
 
         Raises:
             ConfigError: the device runs out of memory at batch size 1, or at any size with sharded weights.

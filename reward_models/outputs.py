@@ -43,13 +43,6 @@ def to_pil(sample: Sample) -> Image.Image:
 def get_input_images(sample: Sample, arguments: Sequence[str]) -> list[Image.Image]:
     """Load the input images of the sample's prompt.
 
-    Args:
-        sample: a sample whose prompt has input images.
-        arguments: the pipeline arguments whose images to load, such as `image` and `mask_image`.
-
-    Returns:
-        The images in RGB mode, in the order of `arguments`.
-
     Raises:
         DataError: the prompt has no image for an argument, or a file cannot be read.
     """

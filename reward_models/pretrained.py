@@ -51,14 +51,6 @@ def load_model(
 ) -> Any:
     """Load a model in transformers format.
 
-    Args:
-        model_class: a class with `from_pretrained`, such as `transformers.AutoModel`.
-        source: Hub ID or folder of the model.
-        revision: branch, tag or commit, if `source` is a Hub ID.
-        device: device to move the model to.
-        dtype: dtype of the model's weights.
-        **kwargs: passed to `from_pretrained`.
-
     Returns:
         The model, frozen and in eval mode.
 

@@ -92,11 +92,6 @@ def get_attention_api(denoiser: ModelMixin) -> str | None:
 
 
 def set_attention_backend(denoiser: ModelMixin, backend: str) -> None:
-    """Set the attention backend of one model only. diffusers' method also changes it for all other models.
-
-    Args:
-        denoiser: a model for which `get_attention_api` returns `dispatch`.
-        backend: the name of an attention backend in diffusers.
-    """
+    """Set the attention backend of one model only. diffusers' method also changes it for all other models."""
     with attention_backend():  # restores the global backend on exit
         denoiser.set_attention_backend(backend)

@@ -103,9 +103,6 @@ def copy_guider(guider: BaseGuidance, scale: float) -> BaseGuidance:
     Args:
         guider: the original, which is not changed.
         scale: the scale g; 1 or less for no guidance.
-
-    Returns:
-        A guider that has not taken a step.
     """
     guider = copy.copy(guider)
     guider.guidance_scale = max(scale, 1.0) - _get_scale_offset(guider)

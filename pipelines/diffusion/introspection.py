@@ -71,11 +71,7 @@ def _find_unsupported_reason(pipeline: DiffusionPipeline) -> str | None:
 
 
 def get_sample_size(denoiser: ModelMixin) -> tuple[int, int]:
-    """Return the height and width of the inputs that a denoiser was trained on, in latents for a latent model.
-
-    Args:
-        denoiser: a UNet or transformer with a `sample_size` in its configuration.
-    """
+    """Return the height and width of the inputs that a denoiser was trained on, in latents for a latent model."""
     sample_size = denoiser.config.sample_size
     if isinstance(sample_size, int):
         return sample_size, sample_size

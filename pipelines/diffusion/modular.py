@@ -69,9 +69,6 @@ def split_workflow(pipeline: ModularPipeline) -> Workflow:
     Args:
         pipeline: the pipeline. Its components need not be loaded.
 
-    Returns:
-        Copies of its blocks.
-
     Raises:
         ConfigError: the blocks do not make an image from a prompt with one denoiser in one loop.
     """

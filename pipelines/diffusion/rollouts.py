@@ -28,13 +28,7 @@ ImagesAndKl = tuple[torch.Tensor, torch.Tensor]
 
 
 class Rollouts:
-    """Runs the denoising loop of a sampler with gradients in its last steps.
-
-    Args:
-        sampler: the sampler of the policy.
-        predictor: computes single steps of the same pipeline.
-        reference: returns a context manager that switches to the reference model, for the KL penalty.
-    """
+    """Runs the denoising loop of a sampler with gradients in its last steps."""
 
     def __init__(
         self, sampler: DiffusionSampler, predictor: Predictor, reference: Callable[[], AbstractContextManager[None]]

@@ -140,11 +140,7 @@ class PipelineRunner:
             logger.info("the VAE is in fp16, where it can overflow: it decodes in fp32")
 
     def set_prompt_cache(self, folder: Path | None) -> None:
-        """Replace the cache of prompt encodings.
-
-        Args:
-            folder: where encodings are stored and looked up. If None, they are kept in memory only.
-        """
+        """Replace the cache of prompt encodings."""
         encode_prompt = getattr(self.pipeline, self._encode_method_name)
         batched = not isinstance(self.pipeline, ModularPipeline)
         self.prompts = PromptCache(
@@ -188,10 +184,6 @@ class PipelineRunner:
 
     def arguments(self, prompts: Sequence[Prompt], guidance_scale: float) -> Kwargs:
         """Return the keyword arguments of a pipeline call: prompts, input images, guidance and `call_kwargs`.
-
-        Args:
-            prompts: one for each row.
-            guidance_scale: the guidance scale; 1 for none.
 
         Raises:
             ConfigError: the model does not support the scale.
@@ -267,9 +259,6 @@ class PipelineRunner:
         Prompts and input images are encoded through the cache, denoiser passes are counted, timesteps are
         repeated to the denoiser's batch size, and with `mixed_dtypes` each component gets inputs in its own dtype.
         Images get no watermark, which would change their rewards and block their gradients.
-
-        Args:
-            guidance_scale: the scale of the pipeline's guider components, if it has any.
         """
         encode_prompt = getattr(self.pipeline, self._encode_method_name)
         cached_encode_prompt = functools.partial(self.prompts.replay, encode_prompt, self.device)
@@ -446,11 +435,6 @@ class PipelineRunner:
     def prepare_scheduler(self, prompts: Sequence[Prompt], steps: int, guidance_scale: float) -> SchedulerMixin:
         """Run the pipeline until it has set its timesteps, by which time it has also encoded the prompts.
 
-        Args:
-            prompts: one for each row.
-            steps: the number of denoising steps.
-            guidance_scale: the guidance scale; 1 for none.
-
         Returns:
             A copy of the pipeline's scheduler with the timesteps set.
         """
@@ -462,9 +446,6 @@ class PipelineRunner:
     @torch.no_grad()
     def probe_encoders(self, steps: int) -> list[torch.Tensor]:
         """Encode a fixed prompt and blank input images as a pipeline call does, without using cached encodings.
-
-        Args:
-            steps: the number of denoising steps to call the pipeline with. None of them is run.
 
         Returns:
             The tensors that the call would have added to the cache, on the CPU.

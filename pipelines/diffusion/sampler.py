@@ -124,11 +124,6 @@ class DiffusionSampler(PipelineSampler):
     def from_config(cls, config: RunConfig, pipeline: DiffusionPipeline, *, device: torch.device | None = None) -> Self:
         """Configure a loaded pipeline with the settings of a run, and wrap it.
 
-        Args:
-            config: the settings of the run.
-            pipeline: the loaded pipeline, which is modified in place.
-            device: the device that the pipeline will compute on, if its weights are not there yet.
-
         Raises:
             ConfigError: the pipeline does not support a setting, or cannot sample with its scheduler.
         """

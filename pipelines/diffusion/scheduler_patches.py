@@ -212,9 +212,6 @@ def use_next_timesteps(pipeline: ModularWrapper, next_B: torch.Tensor) -> Abstra
 def capture_timesteps(pipeline: DiffusionPipeline) -> Iterator[SchedulerMixin]:
     """End a pipeline call inside the context as soon as it has set its timesteps.
 
-    Args:
-        pipeline: the pipeline to patch. Its scheduler is not modified.
-
     Yields:
         A copy of the scheduler, on which the call sets the timesteps. Its attribute `mu` is the argument of dynamic
         shifting that the pipeline has passed, or None.
@@ -333,11 +330,7 @@ class TrajectoryRecorder:
         return StepOutput(x_next.to(sample.dtype), x_next.to(sample.dtype))
 
     def get_trajectories(self, guidance_scale: float) -> list[Trajectory]:
-        """Return the trajectory of each row, on the CPU.
-
-        Args:
-            guidance_scale: the scale that the pipeline sampled with, which is stored in the trajectories.
-        """
+        """Return the trajectory of each row, on the CPU."""
         states_BT = torch.stack(self._states, 1).cpu()
         log_prob_BT = torch.stack(self._log_probs, 1).cpu()
         return [

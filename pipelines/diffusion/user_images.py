@@ -49,14 +49,7 @@ class UserImageEncoder(OutputEncoder):
     def read(
         self, data: DataConfig, *, pairs: bool, wanted: IndexFilter, input_image_folder: Path
     ) -> Iterator[tuple[Any, ...]]:
-        """Read a dataset, with images resized to `sizes` or to aspect ratio buckets around the first size.
-
-        Args:
-            data: the location and settings of the dataset.
-            pairs: whether the rows are preference pairs.
-            wanted: a predicate on the zero-based row index. Other rows are skipped.
-            input_image_folder: where to store the input images of the prompts.
-        """
+        """Read a dataset, with images resized to `sizes` or to aspect ratio buckets around the first size."""
         is_automatic = data.aspect_ratio_buckets is None
         has_fixed_sizes = bool(self._sizes) or self._is_pixel_space
         has_buckets = not has_fixed_sizes if is_automatic else data.aspect_ratio_buckets

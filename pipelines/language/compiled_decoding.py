@@ -64,9 +64,6 @@ def pad_batch_indices(num_rows: int, batch_size: int) -> torch.Tensor:
         num_rows: the number of real rows, from 1 to `batch_size`.
         batch_size: the largest size. The others come from halving it repeatedly.
 
-    Returns:
-        The row indices of the padded batch, int64.
-
     Examples:
         >>> pad_batch_indices(3, batch_size=18).tolist()
         [0, 1, 2, 2]

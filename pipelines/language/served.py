@@ -88,10 +88,6 @@ class CompletionClient:
     def adapt_to_server(self, request: dict[str, Any], fields: Mapping[str, Any]) -> None:
         """Find the form of requests that the server accepts, disable thinking, and add fields to all later requests.
 
-        Args:
-            request: the prompt or the messages of a test request.
-            fields: the fields to add, unless the server rejects them or the configuration sets them.
-
         Raises:
             ConfigError: the server rejects the API key, or does not know the model or the URL.
             EndpointError: the server is unreachable, or gives no valid response.

@@ -19,10 +19,6 @@ from .hashing import hash_base_weights
 class Adapter(ABC):
     """The trainable parameters of a denoiser or a language model.
 
-    Args:
-        pipeline: a diffusers pipeline or a `LanguageModel`.
-        name: the name of the component to adapt, such as `unet` or `transformer`.
-
     Attributes:
         denoiser: the module `pipeline.<name>`.
         fingerprint: a short hash that identifies the base model.
@@ -50,11 +46,7 @@ class Adapter(ABC):
         return self.disabled()
 
     def cast_for_sampling(self, precision: torch.dtype) -> AbstractContextManager[None]:
-        """Return a context manager that speeds up passes without gradients, with the results of training.
-
-        Args:
-            precision: the compute dtype of training.
-        """
+        """Return a context manager that speeds up passes without gradients, with the results of training."""
         return nullcontext()
 
     def merged(self) -> AbstractContextManager[None]:
@@ -89,11 +81,7 @@ class Adapter(ABC):
 
     @abstractmethod
     def load_state(self, state: Mapping[str, torch.Tensor]) -> None:
-        """Load tensors into the adapter.
-
-        Args:
-            state: the tensors by name, as `Adapter.state` returns them.
-        """
+        """Load tensors into the adapter."""
 
     def gather(self) -> None:
         """Gather sharded trainable weights on the main process, for `save`. All processes must call this."""

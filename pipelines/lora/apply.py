@@ -139,12 +139,6 @@ def attach_lora(pipeline: DiffusionPipeline, path: Path, name: str, strength: fl
 
     Logs the warnings of `read_lora`.
 
-    Args:
-        pipeline: a diffusers pipeline or a `LanguageModel`, changed in place.
-        path: a safetensors file, or a folder with one.
-        name: the name of the new adapter.
-        strength: the factor that multiplies the LoRA's update.
-
     Raises:
         WeightsError: the LoRA is missing, corrupt, or made for another model. The pipeline is left unchanged.
     """
@@ -289,12 +283,6 @@ def _merge(pipeline: DiffusionPipeline, changes: Mapping[str, LayerChange]) -> f
 
 def remove_policy_lora(pipeline: DiffusionPipeline) -> bool:
     """Remove the LoRA of an earlier policy from a pipeline, unless the denoiser also has other LoRAs.
-
-    Args:
-        pipeline: a diffusers pipeline or a `LanguageModel`, changed in place.
-
-    Returns:
-        Whether a LoRA was removed.
 
     Raises:
         ConfigError: the LoRA is fused into the weights, where it would stay.

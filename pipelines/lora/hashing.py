@@ -71,10 +71,6 @@ def hash_lora_weights(state: Mapping[str, torch.Tensor]) -> str:
 def base_differs(denoiser: torch.nn.Module, path: Path) -> bool:
     """Check whether a LoRA was trained on other base weights, according to its header.
 
-    Args:
-        denoiser: the loaded base model.
-        path: a safetensors file, or a folder with one.
-
     Returns:
         True if the fingerprints differ. False if they match, if the header has none, or if they cannot be compared:
         the weights are on `meta`, or their format is neither the one used in training nor a float32 upcast of it.

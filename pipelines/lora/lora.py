@@ -527,13 +527,7 @@ class Lora(Adapter):
 
 
 def inject_frozen_lora(pipeline: DiffusionPipeline, weights: Mapping[str, torch.Tensor], name: str) -> None:
-    """Add a frozen adapter to a pipeline, in addition to any existing ones, and activate it.
-
-    Args:
-        pipeline: a diffusers pipeline or a `LanguageModel`, changed in place.
-        weights: the adapter's weights, from `read_lora`.
-        name: the name of the new adapter.
-    """
+    """Add a frozen adapter to a pipeline, in addition to any existing ones, and activate it."""
     for component, state in group_by_component(weights).items():
         module = getattr(pipeline, component)
         is_dora = any(key.endswith(MAGNITUDE) for key in state)

@@ -58,11 +58,7 @@ def to_peft_name(key: str) -> str | None:
 
 
 def get_layer_name(name: str) -> str:
-    """Return the name of the layer that a LoRA weight belongs to.
-
-    Args:
-        name: the peft name of the weight, such as `<layer>.lora_A.weight`.
-    """
+    """Return the name of the layer that a LoRA weight belongs to."""
     return name.partition(".lora_")[0]
 
 

@@ -101,12 +101,6 @@ def match_layers(
 ) -> dict[str, torch.Tensor]:
     """Rename the weights of a LoRA after the layers of a pipeline, and split those of fused layers.
 
-    Args:
-        file: the LoRA's file, for error messages.
-        state: its weights, with the layer names of the file and peft's suffixes.
-        file_keys: the key of each of them in the file.
-        pipeline: a diffusers pipeline or a `LanguageModel`.
-
     Returns:
         The weights in the format of `read_lora`.
 
@@ -271,12 +265,6 @@ def _map_to_pipeline(
     error_prefix: str, state: Mapping[str, torch.Tensor], layer_map: Mapping[str, str], index: LayerIndex
 ) -> dict[str, torch.Tensor]:
     """Rename the weights after the pipeline's layers, and reshape them as peft expects.
-
-    Args:
-        error_prefix: the start of error messages.
-        state: the weights, with the layer names of the file.
-        layer_map: the name of each layer in the pipeline, by its name in the file.
-        index: the layers of the pipeline.
 
     Raises:
         WeightsError: some layers are not in the pipeline, have a different shape there, or occur twice.

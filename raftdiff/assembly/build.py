@@ -473,13 +473,6 @@ def _build_teacher(
 def load_model(model: ModelConfig, device: str = "cpu") -> Any:
     """Load a diffusers pipeline, or a language model with its tokenizer.
 
-    Args:
-        model: the `model` section of the configuration.
-        device: the device to load it on if `model.device` is `auto`.
-
-    Returns:
-        The pipeline, or a `LanguageModel`.
-
     Raises:
         WeightsError: the model is missing, incomplete, or not in safetensors.
     """
@@ -489,11 +482,6 @@ def load_model(model: ModelConfig, device: str = "cpu") -> Any:
 
 def build_sampler(config: RunConfig, pipeline: Any, *, device: torch.device | None = None) -> PipelineSampler:
     """Wrap a model for sampling only, without an adapter to train.
-
-    Args:
-        config: the settings of the run.
-        pipeline: the result of `load_model`.
-        device: the device that it will compute on, if its weights are not there yet.
 
     Raises:
         ConfigError: a setting is incompatible with the model.
@@ -510,13 +498,6 @@ def build_policy(
     check_base: bool = False,
 ) -> PipelinePolicy:
     """Wrap a model as a trainable policy.
-
-    Args:
-        config: the settings of the run.
-        pipeline: the result of `load_model`.
-        device: the device that the policy will compute on, if its weights are not there yet.
-        value_head: whether to add a value head, see `Algorithm.value_head`.
-        check_base: whether to measure that adding the LoRA leaves the model as it was.
 
     Returns:
         The policy for `model.modality`, or a `ServedPolicy` if `sampling.vllm` is set.

@@ -56,12 +56,6 @@ def check_rewards(
 ) -> None:
     """Validate the names and options of all rewards, and that the trained ones are differentiable if needed.
 
-    Args:
-        config: the settings of the run.
-        reward_objects: Reward objects by name, used instead of registered ones.
-        needs_gradients: whether the algorithm backpropagates through the rewards.
-        allow_code: whether names like `module:Class` may be imported.
-
     Raises:
         ConfigError: a name or an option is invalid, or a reward has no gradient.
     """
@@ -138,14 +132,6 @@ def check_run(
     reward_check: Callable[..., None] = check_rewards,
 ) -> Algorithm:
     """Build the algorithm, and run all checks that need neither weights nor the device of the run.
-
-    Args:
-        config: the resolved settings of the run.
-        pipeline: a loaded pipeline to align instead of `config.model.path`.
-        reward_objects: Reward objects by name, used instead of registered ones.
-        sharded: whether the weights are sharded across processes (FSDP).
-        allow_code: whether names like `module:Class` may be imported.
-        reward_check: `check_rewards`, or a cached version of it.
 
     Raises:
         ConfigError: a setting is invalid, or incompatible with another.

@@ -35,11 +35,7 @@ def _is_setting(column: str) -> bool:
 
 
 def describe_unused_settings(prompts: Sequence[Prompt]) -> str | None:
-    """Describe the per-prompt generation settings in the metadata, which raftdiff ignores.
-
-    Returns:
-        A text such as `seed, width (in 3 of 4 prompts)`, or None if no prompt has such settings.
-    """
+    """Describe the per-prompt generation settings in the metadata, which raftdiff ignores."""
     all_names: set[str] = set()
     num_prompts = 0
     for prompt in prompts:

@@ -254,13 +254,6 @@ def load_model_prompts(
 ) -> list[Prompt]:
     """Load prompts with the input images that the model's pipeline takes. No weights are loaded.
 
-    Args:
-        source: a list, a file or a registered source, see `load_prompts`.
-        model: the `model` section of the configuration.
-        pipeline: the pipeline, if it is loaded already.
-        require_variety: as in `load_prompts`.
-        inspect: `inspect_pipeline`, or a cached version of it.
-
     Returns:
         The distinct prompts, in order. An unconditional model has a single one, which only rewards read.
 

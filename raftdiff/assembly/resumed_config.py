@@ -32,10 +32,6 @@ def prepare_resume(config: RunConfig, *, allow_code: bool = False) -> RunConfig:
 
     Values that the run has derived are open again, so that they follow an edit as they would in a new run. The run
     keeps its rounds, their steps, and the LoRA that it started from.
-
-    Args:
-        config: the settings to resume with, such as those of the run's config.yaml.
-        allow_code: whether names like `module:Class` may be imported.
     """
     if not config.paths.has_run:  # resuming reports that
         return config

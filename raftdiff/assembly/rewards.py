@@ -21,14 +21,7 @@ from .devices import get_reward_device
 
 
 def list_weighted_rewards(reward: object) -> tuple[list[object], list[float]]:
-    """Unpack the `reward` argument of `align` and `best_of`.
-
-    Args:
-        reward: a mapping from rewards to weights, or a list of rewards or a single one, which get weight 1.
-
-    Returns:
-        The rewards and their weights, in the same order.
-    """
+    """Unpack the `reward` argument of `align` and `best_of`."""
     if isinstance(reward, Mapping):
         return list(reward.keys()), list(reward.values())
     rewards = list(reward) if isinstance(reward, list | tuple) else [reward]
@@ -37,9 +30,6 @@ def list_weighted_rewards(reward: object) -> tuple[list[object], list[float]]:
 
 def assign_reward_names(values: Sequence[object]) -> tuple[list[str], dict[str, Reward]]:
     """Name each reward. Callables and Reward objects whose name is taken get a suffix: `-2`, `-3`, ...
-
-    Args:
-        values: registered names, callables `f(images, prompts) -> scores`, or Reward objects.
 
     Returns:
         The names in order, and the Reward objects of all values that are not registered names, by name.
@@ -69,12 +59,6 @@ def assign_reward_names(values: Sequence[object]) -> tuple[list[str], dict[str, 
 
 def as_reward(value: object) -> Reward:
     """Convert a value to a Reward.
-
-    Args:
-        value: a Reward, or a callable `f(images, prompts) -> scores`.
-
-    Returns:
-        The Reward itself, or a `FunctionReward` that is named after the callable.
 
     Raises:
         ConfigError: the value is neither a Reward nor a callable.
@@ -107,9 +91,6 @@ def build_reward(
         reward_objects: existing Reward objects by name, used instead of registered ones. They are not modified.
         columns: the columns of the prompts that it will get, see `FunctionReward.with_columns`.
         allow_code: whether names like `module:Class` may be imported.
-
-    Returns:
-        The reward with its weight, under the name that reports show.
 
     Raises:
         ConfigError: the name or an option is unknown, the device is unavailable, or the class is not a Reward.
@@ -189,14 +170,6 @@ def resolve_reward_class(
     reward: RewardConfig, *, device: str = "cpu", allow_code: bool = False
 ) -> tuple[Any, dict[str, Any]]:
     """Look up the class of a reward and validate its options, without loading weights.
-
-    Args:
-        reward: the name and options of the reward.
-        device: the default for the `device` argument, if the class has one.
-        allow_code: whether names like `module:Class` may be imported.
-
-    Returns:
-        The class, and the keyword arguments to construct it with.
 
     Raises:
         ConfigError: the name or an option is unknown, or the class is not a Reward.

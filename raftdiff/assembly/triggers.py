@@ -161,9 +161,6 @@ def read_lora_triggers(path: str | Path) -> list[str]:
 def read_lora_header(path: str | Path) -> dict[str, str]:
     """Read the header of a LoRA of any trainer. If it states no trigger, that of a file beside it is added.
 
-    Args:
-        path: as for `find_lora_file`.
-
     Returns:
         Its entries. Empty if the LoRA cannot be read, which loading it reports.
     """

@@ -53,10 +53,6 @@ def pop_format(values: dict[str, Any], path: Path | str) -> int:
 def migrate_settings(values: dict[str, Any], number: int) -> dict[str, str]:
     """Remove, in place, the saved values that this version lacks or would read in another way.
 
-    Args:
-        values: the content of a config.yaml or given.yaml, which is not validated yet.
-        number: its format.
-
     Returns:
         For each removed value that had an effect, a clause that names it and the reason, by its dotted key.
     """
@@ -92,10 +88,6 @@ def keep_earlier_inputs(values: dict[str, Any], number: int) -> None:
     """State, in place, what an earlier run has started from and held out, where today's defaults differ.
 
     Its LoRA was trained on that, so neither resuming nor evaluating may change it. New runs take the defaults.
-
-    Args:
-        values: the content of a config.yaml, which is not validated yet.
-        number: its format.
     """
     if number >= FORMAT_OF_0_9:
         return

@@ -193,9 +193,6 @@ def validate_settings(schema: type[_ConfigT], values: object, *, where: str, key
         where: their source, for error messages.
         key: if the values are for one setting of `RunConfig`, its dotted key.
 
-    Returns:
-        The values as an instance of `schema`.
-
     Raises:
         ConfigError: settings are invalid. For the first `MAX_REPORTED_ERRORS` of them, the message has the key, the
             reason and the value, or the most similar known keys.
@@ -234,11 +231,6 @@ def suggest_keys(schema: type[BaseConfig], key: str, format_key: Callable[[str],
     >>> suggest_keys(RunConfig, "batch_sise")
     "; did you mean 'sampling.batch_size' or 'training.batch_size'?"
 
-    Args:
-        schema: the class of the settings.
-        key: the unknown dotted key.
-        format_key: formats each suggested key.
-
     Returns:
         A suffix for an error message, or "" if no key is similar.
     """
@@ -258,20 +250,12 @@ def suggest_keys(schema: type[BaseConfig], key: str, format_key: Callable[[str],
 
 
 def normalize_list_indices(key: str) -> str:
-    """Return a key with each list index replaced by 0, as in `list_settings`.
-
-    Args:
-        key: a dotted key, such as `rewards.2.weight`.
-    """
+    """Return a key with each list index replaced by 0, as in `list_settings`."""
     return re.sub(r"\.\d+\b", ".0", key)
 
 
 def list_settings(schema: type[BaseConfig], prefix: str = "") -> dict[str, FieldInfo]:
     """List all settings and sections recursively.
-
-    Args:
-        schema: the class of the settings.
-        prefix: a string to prepend to each key.
 
     Returns:
         The pydantic fields by dotted key. A list of sections has the keys of its first item, such as `rewards.0.name`.
@@ -299,11 +283,7 @@ def describe_setting(field: FieldInfo) -> str:
 
 
 def get_section_class(annotation: object) -> type[BaseConfig] | None:
-    """Return the `BaseConfig` subclass in a type annotation, or None if it has none.
-
-    Args:
-        annotation: a type, such as `DataConfig`, `DataConfig | None` or `list[RewardConfig]`.
-    """
+    """Return the `BaseConfig` subclass in a type annotation, or None if it has none."""
     if isinstance(annotation, type) and issubclass(annotation, BaseConfig):
         return annotation
     for argument in get_args(annotation):
@@ -338,12 +318,7 @@ def dump_config(config: RunConfig) -> str:
 
 
 def dump_saved_config(config: RunConfig, *, exclude_defaults: bool = False) -> str:
-    """Return a configuration as YAML for a run folder, with the format number first.
-
-    Args:
-        config: the configuration.
-        exclude_defaults: whether to leave out the settings that have the defaults of the schema.
-    """
+    """Return a configuration as YAML for a run folder, with the format number first."""
     return dump_yaml({"format": RUN_FORMAT} | config.model_dump(mode="json", exclude_defaults=exclude_defaults))
 
 
@@ -436,13 +411,6 @@ def find_url_with_password(values: object, key: str = "") -> str | None:
 
     >>> find_url_with_password({"remote_uri": "sftp://me@host", "rewards": [{"url": "https://me:secret@host"}]})
     'rewards.0.url'
-
-    Args:
-        values: settings as nested mappings and lists.
-        key: the dotted key of `values`, if they are nested in other settings.
-
-    Returns:
-        The dotted key of the first such setting, or None.
     """
     if isinstance(values, str):
         is_url = re.match(r"[\w+.:-]+://", values) is not None

@@ -61,14 +61,6 @@ GENERATION_SETTINGS = {
 def parse_config_arguments(arguments: Sequence[str], args: Namespace, *, parser: ArgumentParser) -> RunConfig:
     """Build the configuration that a command line describes.
 
-    Args:
-        arguments: an optional YAML file, followed by overrides: `["run.yaml", "--rounds", "8"]`.
-        args: the parsed options that `options.add_settings` defines.
-        parser: the parser of the command, whose options appear in the help.
-
-    Returns:
-        The file, preset or defaults, with the overrides applied.
-
     Raises:
         ConfigError: a file, preset or setting does not exist, or a value is invalid.
         SystemExit: help was printed.
@@ -272,12 +264,6 @@ def _wrap(text: str, indent: str) -> str:
 def read_rewards(args: Namespace) -> list[RewardConfig]:
     """Read rewards from `--reward [LABEL=]NAME` and `--option REWARD.NAME=VALUE`, where REWARD is the label, if any.
 
-    Args:
-        args: the parsed options that `options.add_rewards` defines.
-
-    Returns:
-        The rewards with their options, in the order of the command line.
-
     Raises:
         ConfigError: a reward is repeated, or an option is malformed or for another reward.
     """
@@ -328,9 +314,6 @@ def override_config(config: RunConfig, where: str = "command line", **sections: 
         config: the configuration to copy.
         where: the source of the changes, for error messages.
         **sections: the new values in each section, as in `sampling={"batch_size": 4}`. None keeps the old value.
-
-    Returns:
-        The validated copy.
 
     Raises:
         ConfigError: the result is invalid.

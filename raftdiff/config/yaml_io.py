@@ -36,10 +36,6 @@ _SCIENTIFIC_NOTATION = re.compile(r"[-+]?\d+(\.\d*)?[eE][-+]?\d+$")
 def read_yaml(path: Path | str, *, if_missing: str = "give the path of a YAML file") -> object:
     """Read a YAML file.
 
-    Args:
-        path: the file. `~` is expanded.
-        if_missing: the remedy in the error message if the file does not exist.
-
     Raises:
         ConfigError: the file cannot be read, is too large, or is not valid YAML in UTF-8 or UTF-16.
     """
@@ -63,14 +59,6 @@ def read_yaml(path: Path | str, *, if_missing: str = "give the path of a YAML fi
 
 def parse_yaml(text: str, *, where: str, expected: str = "YAML") -> object:
     """Parse a YAML document.
-
-    Args:
-        text: the document.
-        where: its source, for error messages.
-        expected: what it should have been, for error messages: "{where}: not {what}".
-
-    Returns:
-        None, a boolean, a number, a string, or nested lists and dicts of these.
 
     Raises:
         ConfigError: the text is not valid YAML. The message has the line number.

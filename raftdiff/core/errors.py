@@ -43,9 +43,6 @@ def escape_control_characters(text: str) -> str:
     >>> escape_control_characters("\x1b[2J")
     '\\x1b[2J'
 
-    Args:
-        text: untrusted text.
-
     Returns:
         Text that is safe to print. Tabs and line feeds are kept.
     """

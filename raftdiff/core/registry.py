@@ -39,13 +39,6 @@ def validate_options(
 ) -> dict[str, object]:
     """Validate the options of a plugin against its signature.
 
-    Args:
-        plugin: the class or function that takes the options.
-        options: the keyword arguments from the configuration.
-        where: the name of the plugin in error messages.
-        page: the documentation page of the options, for error messages.
-        allow_missing: whether required options may be absent, because they are chosen later.
-
     Returns:
         The options, each converted to the type of its parameter. `~` is expanded where that type includes `Path`.
 
@@ -180,9 +173,6 @@ class Registry:
         Args:
             name: a registered name, "file.py:name" or "module:name".
             allow_code: whether the last two are allowed. Importing them runs arbitrary code.
-
-        Returns:
-            The class, function or object.
 
         Raises:
             ConfigError: the name is unknown, or its code is not allowed, does not exist or cannot be imported.

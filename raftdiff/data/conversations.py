@@ -54,10 +54,6 @@ def read_conversation_prompt(row: DataRow, column: str) -> Prompt:
 def iter_text_examples(row: DataRow, *, pairs: bool) -> Iterator[tuple[Prompt, *tuple[str, ...]]]:
     """Yield the training examples of a row: one, or one for each answer in a column `messages`.
 
-    Args:
-        row: a row with `prompt` and `completion`, with `messages`, or with `chosen` and `rejected`.
-        pairs: whether to read `chosen` and `rejected`.
-
     Yields:
         The prompt and its completion, or the prompt and the chosen and the rejected completion.
 

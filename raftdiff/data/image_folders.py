@@ -100,12 +100,7 @@ def _format_counts(counts: Counter[str]) -> str:
 
 
 def count_unlisted_images(folder: Path, listed: Collection[Path]) -> int:
-    """Count the images that a folder's metadata table does not list.
-
-    Args:
-        folder: an image folder. Its subfolders are included.
-        listed: the resolved paths of the images in the table.
-    """
+    """Count the images that a folder's metadata table does not list."""
     return sum(file.resolve() not in listed for file, _ in _iter_images(folder))
 
 
@@ -391,10 +386,6 @@ class _RatedFile(NamedTuple):
 
 def iter_rated_rows(folders: Sequence[Path], *, only_good: bool) -> Iterator[DataRow]:
     """Read the images of rating folders as rows. All captions and file names are held in memory to sort them.
-
-    Args:
-        folders: the result of `find_rating_folders`.
-        only_good: whether to skip the images with a rating below `MIN_GOOD_RATING`.
 
     Yields:
         Rows sorted by caption, with `file_name`, `caption`, `rating` (1 to 5) and `rated_together`, the number of

@@ -220,9 +220,6 @@ def make_aspect_ratio_buckets(size: Size) -> list[Size]:
     Sides are multiples of 64, as in SDXL's training (arXiv 2307.01952, appendix I), or of a smaller multiple of 8 if a
     side of `size` is below 256.
 
-    Args:
-        size: the model's default height and width.
-
     Returns:
         Distinct sizes: `size`, then the others from the widest to the tallest.
     """

@@ -29,9 +29,6 @@ def extract_prompt(image: Image.Image) -> str | None:
     The web UI (and its forks) writes "parameters" to PNG files, and a comment to the EXIF data of others. ComfyUI
     writes the graph of its nodes to "prompt". LoRA tags are removed, and of weights such as `(red:1.2)` and `((red))`
     the text is kept. Brackets stay escaped, as in a caption file.
-
-    Args:
-        image: an image from `open_image`, which still has its metadata.
     """
     parameters = image.info.get("parameters")
     if not isinstance(parameters, str) and image.format in ("JPEG", "WEBP"):

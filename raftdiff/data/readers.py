@@ -49,10 +49,6 @@ _NEXT_VALUE = re.compile(r"[^\s\ufeff,\]]|\Z")
 def iter_file_rows(path: str | Path, named_columns: Collection[str] = ()) -> Iterator[DataRow]:
     """Stream the rows of one file, in the format that its extension indicates.
 
-    Args:
-        path: a local file, or the fsspec URI of a parquet file.
-        named_columns: the columns that `data.columns` names.
-
     Yields:
         The rows that are not empty, with the column names of `standardize_name` and the texts of `normalize_text`.
         Binary values are `LazyValue` objects.

@@ -17,22 +17,12 @@ _LONG_RUN_OF_MARKS = re.compile(r"([^\w\s]{64,})")
 
 
 def locate_column(where: str, column: object) -> str:
-    """Format the location of a value for an error message.
-
-    Args:
-        where: the file and the row.
-        column: the name of the column. It comes from the file, so it may be long or contain line breaks.
-    """
+    """Format the location of a value for an error message."""
     return f"{where}: {truncate(str(column), 100)}"
 
 
 def as_json(value: object, where: str, *, depth: int = 0) -> object:
     """Convert a value of a row to JSON types.
-
-    Args:
-        value: the value.
-        where: the row and the column, for the error message.
-        depth: the nesting level of `value`, for recursive calls.
 
     Returns:
         The value with dates, times, decimals and paths as strings, and tuples and arrays as lists.

@@ -40,9 +40,6 @@ def strip_webui_syntax(text: str) -> str:
     >>> strip_webui_syntax(r"a (red:1.2) cat \(toy\)")
     'a red cat (toy)'
 
-    Args:
-        text: any prompt. Its parentheses count as emphasis only if `has_emphasis` holds.
-
     Returns:
         The text without weights, emphasis, LoRA tags and backslashes before brackets, and with a comma for each
         `BREAK` and a plain space for each no-break one. Other texts are unchanged.

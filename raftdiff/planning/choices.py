@@ -22,14 +22,7 @@ Choices = dict[str, object]
 
 
 def choose_settings(resources: ResourceEstimate, gpu: GpuSpec, keys: Collection[str], num_samples: int) -> Choices:
-    """Choose settings for a GPU. If the run fits with none, these are the ones that need the least memory.
-
-    Args:
-        resources: the estimate of the run.
-        gpu: the GPU.
-        keys: the settings to choose, among `GPU_SETTINGS`.
-        num_samples: the number of images that one process generates in a round.
-    """
+    """Choose settings for a GPU. If the run fits with none, these are the ones that need the least memory."""
     return _Chooser(gpu, keys, num_samples).choose(resources)
 
 

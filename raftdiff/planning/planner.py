@@ -119,16 +119,6 @@ def fit_to_gpu(
 ) -> GpuChoices:
     """Make the choices of `plan` for the process with the least free GPU memory. All processes must call this.
 
-    Args:
-        config: the resolved settings of a run whose model is about to be loaded.
-        algorithm: its algorithm.
-        counts: the sizes of its inputs.
-        keys: those of the `GPU_SETTINGS` to choose.
-        device: the NVIDIA GPU of this process.
-        accelerator: connects the processes.
-        pipeline: the model, if the user has loaded it.
-        compiles: whether the run may compile.
-
     Raises:
         UnsupportedDeviceError: the run has started, and its weights do not fit on this GPU as it has loaded them.
     """

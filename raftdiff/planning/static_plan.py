@@ -274,13 +274,7 @@ def make_dummy_trajectory(config: RunConfig, algorithm: Algorithm, scheduler: Sc
 
 
 def estimate_speed(gpu: GpuSpec, resources: ResourceEstimate, passes: Mapping[str, float]) -> PerformanceEstimate:
-    """Evaluate the formulas of a run's time and memory for one GPU.
-
-    Args:
-        gpu: the GPU.
-        resources: the result of `estimate_resources`.
-        passes: denoiser passes per image by stage, as in `Plan.passes`.
-    """
+    """Evaluate the formulas of a run's time and memory for one GPU."""
     return PerformanceEstimate(
         seconds=resources.seconds(gpu, passes),
         pass_seconds=resources.pass_seconds(gpu),

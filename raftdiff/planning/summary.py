@@ -193,9 +193,6 @@ def _count_repeats(plan: Plan) -> float:
 def describe_memory_shortage(plan: Plan) -> str:
     """Describe why a run does not fit on its GPU.
 
-    Args:
-        plan: a plan with a `speed`, whose peak exceeds the GPU's memory.
-
     Returns:
         One line with the problem and its remedies, the most useful first.
     """

@@ -161,10 +161,6 @@ def _count_parameters(model: torch.nn.Module) -> ComponentSize:
 def count_quantized_weights(model: torch.nn.Module, quantization: str) -> int:
     """Count the weights that `model.quantization` applies to.
 
-    Args:
-        model: a component of a pipeline.
-        quantization: `int8`, `fp8` or `nf4`.
-
     Returns:
         The number of weights in linear layers, or 0 for CLIP and the VAE. transformers skips the output layer, and
         with bitsandbytes also the modules that it keeps in fp32, which are a fifth of T5.

@@ -30,11 +30,7 @@ _TASK_DESCRIPTIONS = {
 
 
 def describe_architecture(config: PreTrainedConfig) -> str:
-    """Describe a model for an error message.
-
-    Returns:
-        Its task and class, such as `an encoder-decoder (T5ForConditionalGeneration)`.
-    """
+    """Describe a model for an error message."""
     architecture = _get_architecture(config)
     task = _find_task(architecture)
     description = _TASK_DESCRIPTIONS[task] if task else f"of type {config.model_type}"

@@ -47,9 +47,6 @@ def copy_with_state(scorer: Scorer) -> Scorer:
     """Copy a reward with its counters, containers and generators, and with the rewards and callables that it wraps.
 
     Everything else is shared, because `copy.deepcopy` would duplicate models and fail on connections.
-
-    Returns:
-        A copy that can be called without changing these attributes of the original.
     """
     duplicate = copy.copy(scorer)
     for name, value in vars(scorer).items():

@@ -109,11 +109,6 @@ def random_edit(rng: np.random.Generator, kind: EditKind | None = None) -> tuple
 def apply_edit(edit: Edit, scene: Scene, rng: np.random.Generator) -> Scene | None:
     """Apply an edit to a scene.
 
-    Args:
-        edit: the edit.
-        scene: a scene that has an object with the edit's shape.
-        rng: the generator for the jitter of a new color.
-
     Returns:
         The edited scene, or None if the object would not fit or would barely move.
     """

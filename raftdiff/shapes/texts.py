@@ -143,9 +143,6 @@ def parse_french(text: str) -> Caption:
     Args:
         text: the caption. Case and extra whitespace are ignored.
 
-    Returns:
-        The attributes that it states, in English.
-
     Raises:
         ValueError: the text is not the translation of any caption.
     """
@@ -208,10 +205,6 @@ def is_held_out(caption: Caption) -> bool:
 
 def random_translation_caption(rng: np.random.Generator, *, unseen: bool = False) -> Caption:
     """Sample a caption to translate.
-
-    Args:
-        rng: the random number generator.
-        unseen: whether to sample from the held-out split instead of the training split.
 
     Returns:
         A caption as from `random_caption`, except that 40% of the relations also have a size.

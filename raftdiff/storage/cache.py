@@ -50,9 +50,6 @@ class Cache:
             name: a folder name that identifies everything that the content depends on.
             description: what the entry holds, in one line.
 
-        Returns:
-            The folder of the entry.
-
         Raises:
             StorageError: the folder cannot be created.
         """
@@ -89,9 +86,6 @@ class Cache:
 
         Args:
             limit: the maximum total size of the remaining entries, in bytes.
-
-        Returns:
-            The deleted entries.
 
         Raises:
             StorageError: an entry cannot be deleted.

@@ -34,9 +34,6 @@ def open_verified(cache: Cache, key: str, description: str, probe: Sequence[torc
         probe: the outputs for a fixed input, computed now and in the same way as the content. They must have the dtype
             that the model computes in, which determines the tolerance.
 
-    Returns:
-        The folder of the entry, as from `Cache.open`.
-
     Raises:
         StorageError: the entry cannot be created.
     """

@@ -157,9 +157,6 @@ class CheckpointManager:
     def load_latest(self, *, skip_provisional: bool = False) -> tuple[Checkpoint | None, list[str]]:
         """Load the latest checkpoint that matches its manifest.
 
-        Args:
-            skip_provisional: whether to ignore those that a run cannot resume from.
-
         Returns:
             The checkpoint, or None if there is none, and a message for each later one that was skipped as corrupt.
         """

@@ -19,9 +19,6 @@ def add_checksum(path: Path, content: bytes) -> bytes:
     Args:
         path: the file. Its name is hashed too, so a renamed file fails verification.
         content: bytes that contain `CHECKSUM_PLACEHOLDER`.
-
-    Returns:
-        The content with its SHA-256 in place of the first placeholder.
     """
     digest = hashlib.sha256(path.name.encode() + content).hexdigest()
     return content.replace(CHECKSUM_PLACEHOLDER, b"SHA-256:" + digest.encode(), 1)
@@ -34,9 +31,6 @@ def has_checksum(content: bytes) -> bool:
 
 def read_verified(path: Path) -> bytes:
     """Read a file and verify the checksum that `add_checksum` embedded.
-
-    Returns:
-        Its content, including the checksum.
 
     Raises:
         OSError: it is missing, or any byte has changed.

@@ -60,9 +60,6 @@ def make_write_error(path: Path, needed_bytes: int, error: Exception) -> Storage
         path: the file or folder that could not be written.
         needed_bytes: its size, or 0 if that is unknown.
         error: the original exception.
-
-    Returns:
-        An error that names the path, the cause and the remedy. For a full disk it includes the free space.
     """
     reason = getattr(error, "strerror", None) or str(error)
     if getattr(error, "winerror", None) in IN_USE_WINERRORS:

@@ -57,9 +57,6 @@ def read_file(path: Path) -> bytes:
 def check_regular(path: Path) -> None:
     """Reject pipes and devices, because reading them could block forever.
 
-    Args:
-        path: any path. It need not exist.
-
     Raises:
         OSError: it exists, and is neither a file nor a folder.
     """
@@ -176,11 +173,7 @@ def _make_staging_path(path: Path) -> Path:
 
 
 def make_folder(path: Path) -> None:
-    """Create a folder and its missing parents, and flush each to disk.
-
-    Args:
-        path: the folder. It may exist already.
-    """
+    """Create a folder and its missing parents, and flush each to disk."""
     if not path.is_dir():
         make_folder(path.parent)
         path.mkdir(exist_ok=True)

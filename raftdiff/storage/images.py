@@ -45,11 +45,7 @@ def to_png(image: torch.Tensor) -> bytes:
 
 
 def from_png(data: bytes, shape: Sequence[int]) -> torch.Tensor:
-    """Decode the result of `to_png`. For images from elsewhere, use `raftdiff.data.images.decode_image`.
-
-    Returns:
-        A uint8 tensor of that shape.
-    """
+    """Decode the result of `to_png`. For images from elsewhere, use `raftdiff.data.images.decode_image`."""
     with PngImageFile(io.BytesIO(data)) as image:
         rows = np.asarray(image)
     _, height, width = shape

@@ -96,9 +96,6 @@ def to_arrow(round: int, samples: Sequence[Sample]) -> bytes:
     Args:
         round: the round that they were sampled in.
         samples: samples with their tensors on the CPU. Of an image on the meta device, only the shape is written.
-
-    Returns:
-        The content of an Arrow file, with a placeholder for `add_checksum`.
     """
     with ThreadPoolExecutor(MAX_ENCODING_THREADS, thread_name_prefix="encode") as executor:
         encoded = executor.map(_encode_tensors, samples)

@@ -172,12 +172,6 @@ class GenEvalReward(SampleReward):
 def parse_requirements(prompt: Prompt) -> tuple[list[Requirement], list[Requirement]]:
     """Parse the requirements of a prompt.
 
-    Args:
-        prompt: a prompt with the column `include`, `exclude` or both.
-
-    Returns:
-        The objects that the image must include, and those that it must exclude.
-
     Raises:
         DataError: there are no requirements, or they are not in the benchmark's format.
     """

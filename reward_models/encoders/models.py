@@ -361,12 +361,6 @@ class VisionEncoder(ImageEncoder):
     def __init__(self, model: str, *, revision: str | None, device: str, dtype: Dtype) -> None:
         """Load the model and the settings of its image processor.
 
-        Args:
-            model: Hub ID or folder of the model.
-            revision: branch, tag or commit, if `model` is a Hub ID.
-            device: device of the model.
-            dtype: dtype of the model's weights.
-
         Raises:
             ConfigError: the dtype is unknown, the preprocessing is not supported, or the model has no embedding of the
                 whole image.
@@ -410,11 +404,6 @@ class StyleEncoder(ImageEncoder):
 
     def __init__(self, encoder: ImageEncoder, *, device: str, dtype: Dtype) -> None:
         """Share the model of another encoder.
-
-        Args:
-            encoder: the encoder of a DINOv2.
-            device: device of its model.
-            dtype: dtype of its model's weights.
 
         Raises:
             ConfigError: the model is not a DINOv2.

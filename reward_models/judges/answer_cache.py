@@ -55,9 +55,6 @@ class AnswerCache:
     """An SQLite cache of valid answers by the hash of their request, which processes can share.
 
     If the database fails while in use, the cache logs one warning and the judge keeps answering.
-
-    Args:
-        path: the database file.
     """
 
     def __init__(self, path: Path) -> None:

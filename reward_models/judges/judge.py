@@ -270,10 +270,6 @@ def build_pair_question(a: Sample, b: Sample, principle: Principle) -> Question:
 def build_grade_question(sample: Sample, principle: Principle) -> Question:
     """Build the question how much of a quality a sample has.
 
-    Args:
-        sample: the sample.
-        principle: the quality. The instruction is the same for both directions.
-
     Returns:
         A question with the answers `1` to `9`.
     """
@@ -370,11 +366,6 @@ def build_image_question(sample: Sample, text: str, inputs: Sequence[str], answe
 
 def build_judge(name: str, options: Mapping[str, Json], *, device: str | None = None) -> Judge:
     """Build a registered judge.
-
-    Args:
-        name: the name of the judge in the registry.
-        options: the arguments of its constructor.
-        device: the default for the option `device`, if the judge has it.
 
     Raises:
         ConfigError: the judge or an option is unknown, or an option is missing.

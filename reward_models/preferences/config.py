@@ -42,9 +42,6 @@ class PreferenceTrainingConfig(BaseConfig):
     def resolve_defaults(self, modality: str) -> PreferenceTrainingConfig:
         """Fill in the defaults that depend on the modality.
 
-        Returns:
-            A copy in which `epochs`, `learning_rate` and `batch_size` have their defaults if they were None.
-
         Raises:
             ConfigError: the modality is `text` and `model` is not set.
         """

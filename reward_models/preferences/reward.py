@@ -45,12 +45,7 @@ class PreferenceHead(torch.nn.Module):
     deviation: torch.Tensor
 
     def __init__(self, num_features: int, hidden: int) -> None:
-        """Initialize the head with random weights.
-
-        Args:
-            num_features: the size D of its input.
-            hidden: the size of the hidden layer, or 0 for none.
-        """
+        """Initialize the head with random weights."""
         super().__init__()
         self.register_buffer("mean", torch.zeros(num_features))
         self.register_buffer("deviation", torch.ones(num_features))

@@ -80,9 +80,6 @@ def train_preference_model(
         device: device of the CLIP or language model.
         origin: a description of where the labels come from, which is stored in the manifest.
 
-    Returns:
-        The number of training pairs and the held-out accuracy.
-
     Raises:
         ConfigError: the principle is for texts and `config.model` is not set.
         DataError: the preferences cover fewer than two prompts.

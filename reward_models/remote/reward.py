@@ -98,11 +98,7 @@ class ScoreRequest(BaseModel):
 
 
 def to_json(sample: Sample) -> dict[str, Json]:
-    """Serialize a sample for a request.
-
-    Returns:
-        The fields of a `SamplePayload`, with files encoded as base64.
-    """
+    """Serialize a sample for a request."""
     prompt = sample.prompt
     input_images = {}
     for argument, images in prompt.input_images.items():
@@ -128,10 +124,6 @@ def _encode_base64(content: bytes) -> str:
 
 def from_payload(payload: SamplePayload, folder: Path) -> Sample:
     """Deserialize a sample of a request.
-
-    Args:
-        payload: the received sample.
-        folder: the folder to write the input images of its prompt to.
 
     Returns:
         The sample. Its seed is not transmitted, and is set to 0.

@@ -32,9 +32,6 @@ def create_app(rewards: Mapping[str, Reward], *, key: str = "") -> Starlette:
     Args:
         rewards: the rewards, by the name that clients request.
         key: the API key that requests must send as a bearer token. If empty, requests are not authenticated.
-
-    Returns:
-        An ASGI application with the route `POST /v1/score`.
     """
     scoring_lock = threading.Lock()  # rewards are not thread-safe, and the threads would share one GPU
 

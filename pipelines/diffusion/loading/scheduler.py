@@ -134,12 +134,7 @@ def _load_scheduler_config(path: str) -> Kwargs:
 
 
 def load_component(read: Callable[..., Component], name: str) -> Component:
-    """Load a component from its subfolder or, failing that, from the top folder, where early pipelines keep it.
-
-    Args:
-        read: a loader that takes a `subfolder` argument.
-        name: the name of the component, which is also that of its subfolder.
-    """
+    """Load a component from its subfolder or, failing that, from the top folder, where early pipelines keep it."""
     try:
         return read(subfolder=name)
     except (OSError, ValueError):

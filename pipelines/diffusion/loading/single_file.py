@@ -340,13 +340,7 @@ def _find_unused(meta_tensors: dict[str, torch.Tensor], component: ModelMixin) -
 
 
 def warn_unused(names: Collection[str], source: str, advice: str) -> None:
-    """Warn about the tensors of a checkpoint that are not loaded, if there are any.
-
-    Args:
-        names: the names of the tensors.
-        source: the setting and the file.
-        advice: why they are not loaded, and what to do.
-    """
+    """Warn about the tensors of a checkpoint that are not loaded, if there are any."""
     if names:
         listed = truncate(", ".join(sorted(names)), 200)
         logger.warning("%s: %d of its tensors are not used (%s); %s", source, len(names), listed, advice)

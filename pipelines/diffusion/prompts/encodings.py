@@ -125,10 +125,6 @@ class EncodingCache:
 def hash_encoders(pipeline: DiffusionPipeline, *, input_images: bool) -> str:
     """Hash the pipeline class, its settings and the components that the encodings of prompts depend on.
 
-    Args:
-        pipeline: the pipeline.
-        input_images: whether to include the components that encode input images.
-
     Returns:
         16 hexadecimal digits.
     """

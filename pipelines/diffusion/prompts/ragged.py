@@ -33,14 +33,6 @@ def run_by_shape(
 
     Padding without a mask would make the result of a row depend on the other rows of its batch.
 
-    Args:
-        denoiser: the model that `run` calls.
-        run: takes some of `rows` and returns one result for each.
-        rows: the indices of the rows.
-
-    Returns:
-        The results in the order of `rows`.
-
     Raises:
         ConfigError: shapes differ and the denoiser is sharded, so that all processes must run the same passes.
     """

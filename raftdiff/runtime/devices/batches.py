@@ -94,10 +94,6 @@ def group_indices(keys: Iterable[Hashable], max_size: int = sys.maxsize) -> list
     >>> group_indices(["a", "b", "a", "a"], max_size=2)
     [[0, 2], [3], [1]]
 
-    Args:
-        keys: one key for each index.
-        max_size: the maximum size of a group. Larger groups are split.
-
     Returns:
         The groups, in the order in which their keys first appear.
     """
@@ -112,11 +108,7 @@ def group_indices(keys: Iterable[Hashable], max_size: int = sys.maxsize) -> list
 
 
 def is_out_of_memory(error: Exception) -> bool:
-    """Check whether an error means that the device or the host ran out of memory.
-
-    Returns:
-        True for out-of-memory errors, including those of CUDA libraries that could not allocate their workspace.
-    """
+    """Check whether an error means that the device or the host ran out of memory."""
     if isinstance(error, torch.OutOfMemoryError | DeviceMemoryError):
         return True
     # Outside of its GPU allocator, torch raises a plain RuntimeError, so only the message identifies these.
@@ -125,12 +117,6 @@ def is_out_of_memory(error: Exception) -> bool:
 
 def halve_batch_size(tried: int, description: str, remedy: str, *, fixed: bool = False) -> int:
     """Halve a batch size that ran out of memory, empty the device cache, and log a warning.
-
-    Args:
-        tried: the batch size that ran out of memory.
-        description: what the size counts and its setting, for messages: `images at once (sampling.batch_size)`.
-        remedy: advice for the error message.
-        fixed: whether the size must not change.
 
     Raises:
         DeviceMemoryError: the batch had a single row, or the size is fixed.

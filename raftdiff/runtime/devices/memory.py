@@ -180,11 +180,7 @@ class OffloadManager:
 
     @torch.compiler.disable
     def offload(self, *_: Any) -> None:
-        """Move all frozen models off the GPU until they are called.
-
-        Args:
-            *_: ignored, so that the method can be a forward pre-hook.
-        """
+        """Move all frozen models off the GPU until they are called."""
         for frozen in self._frozen.values():
             self._offload(frozen)
 
@@ -259,11 +255,7 @@ def stop_offloading(model: torch.nn.Module) -> None:
 
 
 def list_modules(pipeline: Any) -> list[torch.nn.Module]:
-    """List the components of a pipeline that are torch modules.
-
-    Returns:
-        Its top-level modules, such as the denoiser, the VAE and the text encoders.
-    """
+    """List the components of a pipeline that are torch modules."""
     components = pipeline.components if hasattr(pipeline, "components") else vars(pipeline)
     return [component for component in components.values() if isinstance(component, torch.nn.Module)]
 

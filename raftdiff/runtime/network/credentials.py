@@ -23,11 +23,6 @@ MIN_SECRET_LENGTH = 6  # characters; shorter keys, such as EMPTY, are placeholde
 class Credentials:
     """The API key from the environment, or the user name and password in a URL.
 
-    Args:
-        base_url: the URL of the server, as the user wrote it.
-        url: the same URL, parsed.
-        api_key_env: the variable that holds the key.
-
     Attributes:
         headers: the `Authorization` header, if there is anything to send.
         key_advice: a clause for error messages if a key is set but not permitted for this host. Otherwise empty.

@@ -78,9 +78,6 @@ class ModelEndpoint(Endpoint):
             request: a cheap JSON body, which is sent once with each field.
             fields: the fields to try. Those that `request` already has are skipped.
 
-        Returns:
-            The fields that the server did not reject.
-
         Raises:
             ConfigError: the server rejects the key, or does not know the model or the URL.
             EndpointError: the server is unreachable, or gives no valid response.

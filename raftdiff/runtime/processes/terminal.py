@@ -19,11 +19,7 @@ from raftdiff.core.errors import escape_control_characters
 
 
 def to_literal_text(value: RenderableType, style: str = "") -> RenderableType:
-    """Convert a string to text that Rich shows literally.
-
-    Returns:
-        A `Text` with control characters escaped. Other renderables are returned unchanged.
-    """
+    """Convert a string to text that Rich shows literally."""
     return Text(escape_control_characters(value), style=style) if isinstance(value, str) else value
 
 

@@ -16,6 +16,7 @@ from raftdiff.core.suggestions import suggest_name
 from raftdiff.pipelines.pipeline_utils import check_weights_for_training, get_denoiser, get_device
 from raftdiff.pipelines.quantization import apply_autocast_to_quantized_layers
 from raftdiff.runtime import _compat
+from raftdiff.runtime.devices.memory import list_modules
 
 from .attention import set_attention
 from .introspection import get_size_multiple
@@ -71,8 +72,7 @@ def configure_pipeline(
 
 def _check_offloading(pipeline: DiffusionPipeline, denoiser: ModelMixin) -> None:
     """Raise ConfigError if the weights cannot be trained where they are, as with layer-wise offloading."""
-    modules = [component for component in pipeline.components.values() if isinstance(component, torch.nn.Module)]
-    if any(_has_meta_parameters(module) for module in modules):
+    if any(parameter.is_meta for module in list_modules(pipeline) for parameter in module.parameters()):
         cause = "enable_sequential_cpu_offload() or a device_map"
     elif _compat.is_group_offload_enabled(denoiser):
         cause = "enable_group_offload()"
@@ -94,10 +94,6 @@ def _check_hooks(denoiser: ModelMixin) -> None:
                 f"this {type(denoiser).__name__} has diffusers' hook {hook_names[0]!r}, but training needs its exact "
                 "predictions: call its disable_cache(), or load it again, and apply the hook after training"
             )
-
-
-def _has_meta_parameters(module: torch.nn.Module) -> bool:
-    return any(parameter.is_meta for parameter in module.parameters())
 
 
 def _check_call_kwargs(pipeline: DiffusionPipeline, call_kwargs: Mapping[str, object]) -> None:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import torch
 
 from raftdiff.config.schema import RunConfig, SamplingConfig
-from raftdiff.core.errors import ConfigError
+from raftdiff.core.errors import ConfigError, truncate
 
 from .prompts.arguments import EMPTY_PROMPT
 from .runner import PipelineRunner
@@ -101,7 +101,7 @@ def _check_scheduler(runner: PipelineRunner, config: RunConfig) -> SchedulerProb
     try:
         probe = _probe_scheduler(runner, steps)
     except (TypeError, ValueError, IndexError) as error:
-        reason = " ".join(str(error).split())[:200]
+        reason = truncate(str(error), 200)
         if config.model.scheduler:
             raise ConfigError(
                 f"model.scheduler: {pipeline_name} cannot sample with {scheduler_name} ({reason}); leave it out"

@@ -150,7 +150,7 @@ def _load_pretrained(model: ModelConfig, from_pretrained: Callable[..., T], **kw
                 "use a model whose architecture is built into transformers"
             ) from error
         check_download(error, path)
-        reason = " ".join(str(error).split())[:300]
+        reason = truncate(str(error), 300)
         raise WeightsError(
             f"the language model {model.path!r} cannot be loaded: {reason}; use `shapes`, a folder with a language "
             "model and its tokenizer in transformers' format, or a hub id"
@@ -333,7 +333,7 @@ def set_attention(model: PreTrainedModel, backend: str) -> None:
     try:
         model.set_attn_implementation(ATTENTION_IMPLEMENTATIONS[backend])
     except Exception as error:  # import errors, missing kernels, unsupported models
-        reason = " ".join(str(error).split())[:200]
+        reason = truncate(str(error), 200)
         raise MissingExtraError(
             f"{setting} cannot be used here ({reason}); pip install flash-attn, or set it to sdpa"
         ) from error

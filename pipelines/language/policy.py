@@ -30,6 +30,7 @@ from raftdiff.pipelines.lora.lora import Lora, check_state
 from raftdiff.pipelines.policy import PipelinePolicy
 from raftdiff.runtime.devices.batches import is_out_of_memory
 from raftdiff.runtime.devices.memory import to_device
+from raftdiff.runtime.patching import patch_attribute
 from raftdiff.runtime.processes.sharding import gather_to_cpu, is_sharded
 
 from .log_prob import token_log_prob
@@ -254,13 +255,8 @@ class LanguagePolicy(PipelinePolicy, TextPolicy):
     @contextmanager
     def reference(self) -> Iterator[None]:
         """Switch to the reference model and its cached log-probabilities. See `Policy.reference`."""
-        was_in_reference = self._in_reference
-        self._in_reference = True
-        try:
-            with super().reference():
-                yield
-        finally:
-            self._in_reference = was_in_reference
+        with patch_attribute(self, "_in_reference", True), super().reference():
+            yield
 
     def _log_prob(self, samples: Sequence[Sample], temperature_fn: TemperatureFn) -> torch.Tensor:
         """Return token log-probabilities, float32 [B, T]. Those of the reference come from its cache if possible."""

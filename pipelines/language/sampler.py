@@ -31,6 +31,7 @@ from raftdiff.pipelines.quantization import apply_autocast_to_quantized_layers
 from raftdiff.pipelines.sampler import PipelineSampler, SamplingContext
 from raftdiff.runtime.devices.memory import to_device
 from raftdiff.runtime.devices.precision import DTYPES, resolve_dtype
+from raftdiff.runtime.patching import patch_attribute
 from raftdiff.runtime.processes.sharding import is_sharded
 
 from .compiled_decoding import build_compile_settings, can_compile, pad_batch_indices
@@ -233,12 +234,8 @@ class LanguageSampler(PipelineSampler):
             "pad_token_id": self.pad_token_id,
         }
         generation_config = GenerationConfig(do_sample=False, **(defaults | overrides))
-        original = self.model.generation_config
-        self.model.generation_config = generation_config
-        try:
+        with patch_attribute(self.model, "generation_config", generation_config):
             yield generation_config
-        finally:
-            self.model.generation_config = original
 
     def _trim_completion(self, tokens_T: torch.Tensor, log_prob_T: torch.Tensor) -> tuple[str, Completion]:
         """Trim a row at its first EOS token or stop string: `generate` continues until all rows have ended."""

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Collection, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 import torch
@@ -12,6 +12,7 @@ from diffusers import DiffusionPipeline
 
 from raftdiff.core.policy import LoraFormat
 from raftdiff.pipelines.quantization import check_quantizers_for_training
+from raftdiff.runtime.patching import patch_attribute
 
 from .hashing import hash_base_weights
 
@@ -57,15 +58,9 @@ class Adapter(ABC):
         """Return a context manager like `merged`, with further preparations that pay off over many passes."""
         return nullcontext()
 
-    @contextmanager
-    def without_merging(self) -> Iterator[None]:
-        """Context manager in which passes without gradients compute as those with gradients do."""
-        could_merge = self.can_merge
-        self.can_merge = False
-        try:
-            yield
-        finally:
-            self.can_merge = could_merge
+    def without_merging(self) -> AbstractContextManager[None]:
+        """Return a context manager in which passes without gradients compute as those with gradients do."""
+        return patch_attribute(self, "can_merge", False)
 
     def check_gradients(self) -> AbstractContextManager[None]:
         """Return a context manager that checks the gradients of a backward pass. See `Policy.check_gradients`."""

@@ -12,7 +12,6 @@ from typing import Any
 import torch
 from diffusers import DiffusionPipeline
 from diffusers.utils.torch_utils import unwrap_module
-from peft.tuners.lora import LoraLayer
 from peft.utils.integrations import dequantize_module_weight
 from transformers.pytorch_utils import Conv1D
 
@@ -25,7 +24,7 @@ from raftdiff.runtime.devices.memory import list_modules
 from .files import find_lora_file
 from .lokr import KroneckerUpdate, is_lokr, read_lokr
 from .lora import ADAPTER_NAME, inject_frozen_lora, list_adapters, list_lora_layers, remove_adapters
-from .names import BIAS, LORA_A, LORA_B, MAGNITUDE, list_layer_names
+from .names import BIAS, LORA_A, LORA_B, MAGNITUDE, get_base_layer, list_layer_names
 from .read import read_lora
 
 logger = logging.getLogger(__name__)
@@ -109,20 +108,20 @@ def load_lora(pipeline: DiffusionPipeline, path: str, weight: float = 1.0) -> No
             "weights: call load_lora before enable_sequential_cpu_offload"
         )
     changes = read_changes(pipeline, Path(path), weight)
-    formats = {name: _get_lossy_format(_get_base_layer(pipeline, name)) for name in changes}
+    formats = {name: _get_lossy_format(get_base_layer(pipeline, name)) for name in changes}
     quantized = {name: changes.pop(name) for name, quantized_format in formats.items() if quantized_format}
     for name, change in quantized.items():
-        is_convolution = hasattr(_get_base_layer(pipeline, name), "kernel_size")
+        is_convolution = hasattr(get_base_layer(pipeline, name), "kernel_size")
         if change.magnitude is not None or change.bias is not None or is_convolution:
             raise ConfigError(
                 f"{path} is a DoRA or has biases or convolutions, so it cannot be added to the {formats[name]} weights "
                 f"of this {type(pipeline).__name__}: merge it into a model that is not quantized or cast yet"
             )
     for name, change in quantized.items():
-        _add_to_output(_get_base_layer(pipeline, name), change.update)
+        _add_to_output(get_base_layer(pipeline, name), change.update)
     merged_fraction = _merge(pipeline, changes)
     if merged_fraction < MIN_MERGED_FRACTION:
-        dtypes = {_get_base_layer(pipeline, name).weight.dtype for name in changes}
+        dtypes = {get_base_layer(pipeline, name).weight.dtype for name in changes}
         coarsest = max(dtypes, key=lambda dtype: torch.finfo(dtype).eps)
         logger.warning(
             "%s: %.0f%% of its weight update is left after merging, the rest is lost in rounding to %s; load the model "
@@ -157,7 +156,7 @@ class AttachedLokr:
         self.is_enabled = True
         self.strength = 1.0
         self._hooks = [
-            _get_base_layer(pipeline, name).register_forward_hook(partial(self._add_update, update))
+            get_base_layer(pipeline, name).register_forward_hook(partial(self._add_update, update))
             for name, update in updates.items()
         ]
 
@@ -202,7 +201,7 @@ def scale_lora(
             scaled[name + LORA_B] = strength * lora_b
             continue
         # A DoRA has the rows c (W + BA). So W + s (c (W + BA) - W) = k (W + s c / k BA), with k = 1 - s + s c.
-        layer = _get_base_layer(pipeline, name)
+        layer = get_base_layer(pipeline, name)
         base = dequantize_module_weight(layer).float().cpu().flatten(1)
         if isinstance(layer, Conv1D):
             base = base.mT
@@ -214,12 +213,6 @@ def scale_lora(
         scaled[name + LORA_B] = (row_scale * lora_b.flatten(1)).view_as(lora_b)
         scaled[name + MAGNITUDE] = (k * (base + row_scale * update).norm(dim=1)).view_as(magnitude)
     return scaled
-
-
-def _get_base_layer(pipeline: DiffusionPipeline, name: str) -> Any:
-    component, _, layer_name = name.partition(".")
-    layer = getattr(pipeline, component).get_submodule(layer_name)
-    return layer.get_base_layer() if isinstance(layer, LoraLayer) else layer
 
 
 def _get_lossy_format(layer: Any) -> str | None:
@@ -253,7 +246,7 @@ def _merge(pipeline: DiffusionPipeline, changes: Mapping[str, LayerChange]) -> f
     squared_norm = 0.0
     dot_product = 0.0
     for name, change in changes.items():
-        layer = _get_base_layer(pipeline, name)
+        layer = get_base_layer(pipeline, name)
         is_transposed = isinstance(layer, Conv1D)
         weight = layer.weight.mT if is_transposed else layer.weight
 

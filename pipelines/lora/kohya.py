@@ -13,7 +13,6 @@ from statistics import mode
 import torch
 from diffusers import DiffusionPipeline
 from diffusers.models.normalization import AdaLayerNormContinuous
-from peft.tuners.lora import LoraLayer
 from peft.utils.integrations import dequantize_module_weight
 
 from raftdiff.core.errors import ConfigError
@@ -23,7 +22,18 @@ from raftdiff.runtime.processes.sharding import is_sharded
 from raftdiff.storage.safetensors_files import write_safetensors
 
 from .files import METADATA_PREFIX
-from .names import ALPHA, BIAS, DORA_SCALE, LORA_A, LORA_B, MAGNITUDE, add_clip_prefix, cast_state, list_layer_names
+from .names import (
+    ALPHA,
+    BIAS,
+    DORA_SCALE,
+    LORA_A,
+    LORA_B,
+    MAGNITUDE,
+    add_clip_prefix,
+    cast_state,
+    get_base_layer,
+    list_layer_names,
+)
 from .original_names import UNET_OUTER_LAYERS, get_original_names
 
 UNET_PREFIXES = {
@@ -154,7 +164,7 @@ def _to_kohya_name(layer: str, kohya_format: str, original_names: Mapping[str, s
 
 def _compute_dora_scale(pipeline: DiffusionPipeline, state: Mapping[str, torch.Tensor], layer: str) -> torch.Tensor:
     """Return the `dora_scale` that gives ComfyUI the trained weight: [out, 1], or [out, 1, 1, 1] for a convolution."""
-    norm_ratio = _compute_norm_ratio(_get_base_layer(pipeline, layer), state[layer + LORA_A], state[layer + LORA_B])
+    norm_ratio = _compute_norm_ratio(get_base_layer(pipeline, layer), state[layer + LORA_A], state[layer + LORA_B])
     dora_scale = _reorder_rows(pipeline, layer, state[layer + MAGNITUDE].flatten() * norm_ratio)
     column_shape = [-1] + [1] * (state[layer + LORA_B].ndim - 1)
     return dora_scale.view(column_shape)
@@ -172,7 +182,7 @@ def restore_magnitudes(pipeline: DiffusionPipeline, state: Mapping[str, torch.Te
     """
     restored = dict(state)
     for layer in list_layer_names(name for name in state if name.endswith(MAGNITUDE)):
-        base_layer = _get_base_layer(pipeline, layer)
+        base_layer = get_base_layer(pipeline, layer)
         if base_layer.weight.is_meta:
             continue
         dora_scale = state[layer + MAGNITUDE]
@@ -193,18 +203,10 @@ def _compute_norm_ratio(base_layer: torch.nn.Module, lora_a: torch.Tensor, lora_
 
 def _reorder_rows(pipeline: DiffusionPipeline, layer: str, values: torch.Tensor) -> torch.Tensor:
     """Convert between the row orders of diffusers and ComfyUI, which reorders BA itself but not `dora_scale`."""
-    parent = _get_base_layer(pipeline, layer.rpartition(".")[0])
+    parent = get_base_layer(pipeline, layer.rpartition(".")[0])
     if isinstance(parent, AdaLayerNormContinuous) and get_family(pipeline).kohya_format in SHIFT_FIRST_FORMATS:
         return values.roll(len(values) // 2)
     return values
-
-
-def _get_base_layer(pipeline: DiffusionPipeline, layer: str) -> torch.nn.Module:
-    component, _, name = layer.partition(".")
-    module: torch.nn.Module = getattr(pipeline, component).get_submodule(name)
-    if isinstance(module, LoraLayer):
-        module = module.get_base_layer()
-    return module
 
 
 # -- the header --------------------------------------------------------------------------------------------------------

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from typing import Any
 
 import torch
 from diffusers import DiffusionPipeline
@@ -55,6 +56,13 @@ def to_peft_name(key: str) -> str | None:
     if match is None or match["suffix"] not in PEFT_SUFFIXES:
         return None
     return match["layer"] + match["digit"] + PEFT_SUFFIXES[match["suffix"]]
+
+
+def get_base_layer(pipeline: DiffusionPipeline, name: str) -> Any:
+    """Return the layer `<component>.<layer>` of a pipeline, without peft's wrapper."""
+    component, _, layer_name = name.partition(".")
+    layer = getattr(pipeline, component).get_submodule(layer_name)
+    return layer.get_base_layer() if isinstance(layer, LoraLayer) else layer
 
 
 def get_layer_name(name: str) -> str:

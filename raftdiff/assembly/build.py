@@ -190,9 +190,8 @@ def build(
     policy.sampler.check_prompts([*prompts, *held_out, *other_prompts])
     if sharded:
         _shard_samplers([policy, teacher], accelerator)
-    policy.sampler.open_prompt_cache(
-        cache, f"prompts encoded for {config.model.path}"
-    )  # the encoders are on their device now
+    # The encoders are on their device now.
+    policy.sampler.open_prompt_cache(cache, f"prompts encoded for {config.model.path}")
     if offloading is not None:
         offload_samplers(offloading, [policy, teacher])  # reward models load onto the GPU
     display.advance()

@@ -195,7 +195,7 @@ def _infer_white_level(values: np.ndarray) -> int:
 
 
 def _to_srgb(image: Image.Image, icc_profile: bytes | None) -> Image.Image:
-    """Convert an image to mode RGB in sRGB, with its color profile if that matches_mode the mode."""
+    """Convert an image to mode RGB in sRGB, with its color profile if that matches the mode."""
     if icc_profile:
         try:
             profile = ImageCms.ImageCmsProfile(io.BytesIO(icc_profile))

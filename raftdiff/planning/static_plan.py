@@ -20,7 +20,7 @@ from raftdiff.assembly.resolve import (
     resolve_held_out_examples,
     resolve_regularization_data,
 )
-from raftdiff.config.open_settings import replace_settings
+from raftdiff.config.open_settings import fill_open_settings, replace_settings
 from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import PROMPT_CHECK, ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
@@ -174,13 +174,7 @@ def _has_own_prompt_check(config: RunConfig) -> bool:
 def _resolve_dtypes(config: RunConfig, gpu: GpuSpec) -> RunConfig:
     """Replace `auto` with the GPU's 16-bit dtype. With fp16, the VAE decodes in fp32 and takes twice the memory."""
     dtype = "bf16" if gpu.has_bf16 else "fp16"
-    model = config.model
-    training = config.training
-    if model.dtype == "auto":
-        model = model.model_copy(update={"dtype": dtype})
-    if training.precision == "auto":
-        training = training.model_copy(update={"precision": dtype})
-    return config.model_copy(update={"model": model, "training": training})
+    return fill_open_settings(config, {"model.dtype": dtype, "training.precision": dtype})
 
 
 def _check_precision(config: RunConfig) -> None:

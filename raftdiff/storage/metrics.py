@@ -13,7 +13,7 @@ from typing import Any
 import pydantic
 
 from raftdiff.config.run_commands import format_resume
-from raftdiff.core.errors import DataError
+from raftdiff.core.errors import DataError, truncate
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import FinalPart, PairedEvaluation, RoundReport, StageCost
 
@@ -114,7 +114,7 @@ def parse_metrics(data: bytes, path: Path) -> list[RoundReport]:
             values = json.loads(line)
             reports.append(_get_adapter(RoundReport).validate_python(_null_to_nan(values)))
         except (ValueError, RecursionError) as error:  # pydantic's errors are ValueErrors
-            reason = " ".join(str(error).split())[:200]
+            reason = truncate(str(error), 200)
             raise DataError(f"{path}, line {number}: not a round report ({reason}); {_restore_hint(path)}") from error
     for round, report in enumerate(reports):
         if report.round != round:

@@ -382,7 +382,7 @@ def _blame(source: str, path: str) -> Iterator[None]:
         raise
     except Exception as error:  # the hub, safetensors, diffusers and transformers raise different types
         check_download(error, path)
-        reason = truncate(" ".join(str(error).split()), 300)
+        reason = truncate(str(error), 300)
         raise WeightsError(f"{source} cannot be loaded: {reason}; give one of this model's family") from error
 
 

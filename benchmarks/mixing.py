@@ -22,9 +22,9 @@ from raftdiff.reporting.mixes import MixComparison
 from raftdiff.verdict.mixes import Mix
 from raftdiff.workflows.evaluate import evaluate_lora
 
+from .cases import TASTES, TOY_MODELS
 from .common import console, parse_args, run_or_resume
 from .models import describe_model
-from .recipe import TASTES, TOY_MODELS
 
 GOALS = {"left": "further left (widths of the image)", "shapes-rating": "higher rating (points of 10)"}
 LEFT_WEIGHTS = (1.0, 0.0, 0.5, 0.75, 0.25)  # of the runs. The rating has the rest

@@ -64,10 +64,10 @@ def describe_run(class_name: str, num_images: int, method: str = "raft") -> dict
     return merge_settings(demo.base, demo.methods["raft"], changes, METHODS[method])
 
 
-def train(method: str, class_name: str, seed: int, pool: Classified, args: Namespace) -> Path:
+def train(method: str, class_name: str, seed: int, pool: Classified, args: Namespace, recipe: str) -> Path:
     """Run or resume one run, and return its folder."""
     output = Path(args.output).absolute() / "photos"
-    name = "-".join(["current", method, class_name, *args.set, str(seed)]).replace("=", "-")
+    name = "-".join([recipe, method, class_name, *args.set, str(seed)]).replace("=", "-")
     settings = describe_run(class_name, args.images, method) | {"name": name, "output": str(output), "seed": seed}
     if method == STORED_PAIRS:
         write = partial(write_pairs, pool=pool, class_name=class_name)
@@ -79,11 +79,11 @@ def train(method: str, class_name: str, seed: int, pool: Classified, args: Names
     return folder
 
 
-def measure(method: str, class_name: str, seed: int, args: Namespace) -> Outcome:
-    """Train a run, and write its outcome and its held-out images, below those of the base model."""
+def measure(method: str, class_name: str, seed: int, args: Namespace, recipe: str = "current") -> Outcome:
+    """Train a run whose name begins with `recipe`, and write its outcome and its images, below the base model's."""
     pool_folder = Path(args.output).absolute() / "photos" / "pool"
     pool = load_pool(describe_run(class_name, ROUND_IMAGES), classify, args.pool_images, pool_folder)
-    folder = train(method, class_name, seed, pool, args)
+    folder = train(method, class_name, seed, pool, args, recipe)
     result = rewrite_report(folder)
     seconds = read_round_seconds(folder)
     images, minutes, scores = [], [], []

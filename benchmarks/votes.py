@@ -46,8 +46,8 @@ from raftdiff.reward_models.outputs import to_array
 from raftdiff.storage.manifests import MANIFEST, read_meta
 
 from . import datasets
+from .cases import describe_photos
 from .common import console, format_interval, parse_args, print_table, run_or_resume
-from .recipe import describe_photos
 
 NUM_VOTES = 50
 NUM_PHOTOS = 32  # in a set. Each takes seconds to generate, so it occurs in several votes

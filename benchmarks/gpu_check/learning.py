@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import raftdiff
+from benchmarks.cases import configure_short_case
 from benchmarks.common import console
 from benchmarks.gpu_experiment import COMMON_SETTINGS, summarize_result
-from benchmarks.recipe import configure_short_case
 from raftdiff.config.comparison import merge_settings
 from raftdiff.config.loading import parse_config
 from raftdiff.core.errors import TrainingError

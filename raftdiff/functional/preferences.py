@@ -293,12 +293,12 @@ def cross_validate(
     Raises:
         DataError: there are fewer than two groups, or `fit_weights` fails on a fold.
     """
-    unique_groups = list(dict.fromkeys(groups))
-    if len(unique_groups) < 2:
+    indices = {group: index for index, group in enumerate(dict.fromkeys(groups))}
+    if len(indices) < 2:
         raise DataError(
-            f"there are held-out pairs of {len(unique_groups)} prompts, but at least 2 are needed; label more pairs"
+            f"there are held-out pairs of {len(indices)} prompts, but at least 2 are needed; label more pairs"
         )
-    fold_N = np.array([unique_groups.index(group) % folds for group in groups])
+    fold_N = np.array([indices[group] % folds for group in groups])
     logit_N = np.empty(len(groups))
     for fold in np.unique(fold_N):
         in_fold_N = fold_N == fold

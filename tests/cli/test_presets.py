@@ -14,7 +14,7 @@ import pytest
 import torch
 from PIL import Image
 
-from benchmarks import recipe
+from benchmarks import cases
 from raftdiff import plan_run
 from raftdiff.assembly.checks import check_run
 from raftdiff.assembly.resolve import resolve
@@ -100,7 +100,7 @@ def test_preset_leaves_the_recipe_to_the_defaults(name: str):
     assert preset.training == default.training
     assert name == "demo" or list_open_gpu_settings(preset) == set(GPU_SETTINGS)
     preset = resolve(preset)
-    measured = resolve(recipe.configure("unet-counting", "raft", seed=0, output=Path()))
+    measured = resolve(cases.configure("unet-counting", "raft", seed=0, output=Path()))
     assert preset.sampling.samples_per_prompt == measured.sampling.samples_per_prompt
     if name not in ("demo", "sdxl-votes") and preset.algorithm.name == "raft":
         assert preset.prompts.per_round == measured.prompts.per_round

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks import recipe
+from benchmarks import cases
 from raftdiff.assembly.build import build
 from raftdiff.assembly.resolve import create_algorithm
 from raftdiff.config.comparison import merge_settings
@@ -62,7 +62,7 @@ def test_defaults_of_ppo_improve_the_toy_language_model_in_two_objectives(tmp_pa
 
 @pytest.mark.parametrize("model", [pytest.param("unet", marks=pytest.mark.integration), "transformer"])
 def test_raft_improves_each_toy_model(tmp_path, model):
-    result = run_rounds(build(recipe.configure_short_case(model, tmp_path)))
+    result = run_rounds(build(cases.configure_short_case(model, tmp_path)))
     assert result.verdict.kind == "healthy"
     assert result.aligned[0].gains["reward"].low > 0.2
 
@@ -70,5 +70,5 @@ def test_raft_improves_each_toy_model(tmp_path, model):
 @pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["dpo", "rest"])
 def test_defaults_improve_the_toy_model_at_guidance_5(tmp_path, algorithm):
-    result = train(tmp_path, recipe.describe_toy_model(), algorithm, rounds=2)
+    result = train(tmp_path, cases.describe_toy_model(), algorithm, rounds=2)
     assert result.aligned[0].gains["reward"].low > 0.3

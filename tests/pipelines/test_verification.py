@@ -11,7 +11,7 @@ from diffusers import FlowMatchLCMScheduler, StableDiffusionPipeline
 from peft import LoKrConfig, inject_adapter_in_model
 
 import raftdiff
-from benchmarks import recipe
+from benchmarks import cases
 from raftdiff.config.overrides import override_config
 from raftdiff.config.schema import AdapterConfig
 from raftdiff.core.errors import ConfigError
@@ -345,7 +345,7 @@ def test_slightly_wrong_slope_is_warning_in_16_bits(tmp_path: Path):
 @pytest.mark.parametrize(("factor", "is_correct"), [(1.0, True), (10.0, False)])
 def test_only_the_correct_gradient_of_a_trained_model_passes_in_bf16(factor: float, is_correct: bool, tmp_path: Path):
     # Unlike a random model's, its loss is so low that a step which changes it by 1% is rounded away.
-    config = recipe.configure("transformer-easy", "raft", 0, tmp_path)
+    config = cases.configure("transformer-easy", "raft", 0, tmp_path)
     run = raftdiff.build(override_config(config, model={"dtype": "bf16"}))
     layer = run.policy.denoiser.proj_out
     layer.register_forward_hook(lambda _, args, out: out.detach() + factor * (out - out.detach()))

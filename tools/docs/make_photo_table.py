@@ -33,7 +33,8 @@ def page() -> str:
 def take_runs(output: Path) -> None:
     """Add the runs in a folder to the results, in place of earlier ones with the same settings."""
     outcomes = OUTCOMES.validate_json(RESULTS.read_bytes())
-    outcomes += [Outcome.model_validate_json(path.read_bytes()) for path in output.glob(f"photos/*/{OUTCOME_FILE}")]
+    paths = output.glob(f"photos/current-*/{OUTCOME_FILE}")  # not those of `benchmarks.ablation`
+    outcomes += [Outcome.model_validate_json(path.read_bytes()) for path in paths]
     by_key = {outcome.key: outcome for outcome in outcomes}
     outcomes = [by_key[key] for key in sorted(by_key)]
     lines = ",\n".join(outcome.model_dump_json() for outcome in outcomes)

@@ -18,7 +18,7 @@ from matplotlib.axes import Axes
 from raftdiff.config.loading import load_preset, parse_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.types import Interval
-from raftdiff.reporting.mixes import MixComparison
+from raftdiff.reporting.strengths import MixComparison
 from raftdiff.verdict.mixes import Mix
 from raftdiff.workflows.evaluate import evaluate_lora
 

@@ -56,9 +56,9 @@ from .planning.build import build as build
 from .planning.plan import Plan as Plan
 from .planning.planner import plan_run as plan_run
 from .reporting.display import create_display as create_display
-from .reporting.mixes import MixComparison as MixComparison
 from .reporting.outcomes import Comparison as Comparison
 from .reporting.result import Result as Result
+from .reporting.strengths import MixComparison as MixComparison
 from .reporting.strengths import StrengthComparison as StrengthComparison
 from .reward_models.aesthetic import AestheticReward as AestheticReward
 from .reward_models.clip import ClipReward as ClipReward

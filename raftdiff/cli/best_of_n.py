@@ -17,14 +17,9 @@ COMBINED_LABEL = "(combined)"  # of the last row of the results table
 
 
 def build_results_table(winners: Sequence[BestCandidate]) -> Table:
-    """Compare the mean reward of all candidates with that of the best ones.
+    """Compare the mean of all candidates with that of the best ones in each reward, and in their combination.
 
-    Args:
-        winners: the result of `select_best`, not empty.
-
-    Returns:
-        A table with a row for each reward and, if there are several, a last row for the combined reward. The 95%
-        interval is that of the gain, over prompts and seeds.
+    The 95% interval is that of the gain, over prompts and seeds.
     """
     table = Table("reward", "mean of all", "mean of the best", "gain", "95% interval")
     names: list[str | None] = list(dict.fromkeys(name for winner in winners for name in winner.scored.scores))
@@ -55,14 +50,7 @@ def _get_reward(scored: ScoredSample, name: str | None) -> float:
 
 
 def format_summary(groups: Sequence[Group]) -> str:
-    """Summarize a best-of-N search.
-
-    Args:
-        groups: the result of `generate_candidates`, not empty.
-
-    Returns:
-        One line with the number of candidates, how many could not be scored, and the KL bound.
-    """
+    """Say in one line how many candidates there were, how many have no score, and what the KL bound is."""
     n = len(groups[0].samples)
     num_failed = sum(n - len(group.scored) for group in groups)
     num_empty_groups = sum(not group.scored for group in groups)

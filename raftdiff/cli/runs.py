@@ -24,17 +24,17 @@ from raftdiff.loop.folder.new_run_advice import explain_fixed_settings
 from raftdiff.loop.resume import check_unused
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.planning.build import build
+from raftdiff.reporting.base_report import SCORE_COLUMNS
 from raftdiff.reporting.display import TerminalDisplay
-from raftdiff.reporting.mixes import MixComparison, build_mix_table
 from raftdiff.reporting.model_card import MODEL_CARD_FILE
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.shares import list_share_lines
-from raftdiff.reporting.strengths import build_strength_table
+from raftdiff.reporting.strengths import Sweep, build_sweep_table
 from raftdiff.reporting.tables import build_results_table
 from raftdiff.runtime.processes.peers import detect_lost_peers
 from raftdiff.runtime.processes.programs import get_rank
 from raftdiff.runtime.processes.shared_folders import check_shared_folder
-from raftdiff.runtime.processes.terminal import Console
+from raftdiff.runtime.processes.terminal import Console, Table
 from raftdiff.storage.object_store import download_path
 from raftdiff.storage.remote_copy import fetch_run
 from raftdiff.workflows.compare import compare_methods
@@ -43,7 +43,6 @@ from raftdiff.workflows.photo_demo import load_photo_demo
 from raftdiff.workflows.runs import resolve_run_folder
 
 from .compare import print_comparison
-from .evaluate_base import evaluate_base
 from .options import DEMOS, PHOTO_DEMO
 from .plan import format_run_estimate
 
@@ -136,12 +135,7 @@ def _train_and_print(config: RunConfig, console: Console, *, allow_code: bool = 
 
 @detect_lost_peers()
 def download_run(uri: str, output: Path) -> Path:
-    """Download the remote copy of a run. All processes must call this.
-
-    Args:
-        uri: the URI of the run's folder under its `remote_uri`.
-        output: the local folder to create the run folder in.
-    """
+    """Download the remote copy of a run into a folder under `output`. All processes must call this."""
     uri = uri.rstrip("/")
     folder = output / uri.rpartition("/")[2]
     config_uri = f"{uri}/{RELATIVE_PATHS.config}"
@@ -160,13 +154,10 @@ def download_run(uri: str, output: Path) -> Path:
 
 
 def evaluate(args: Namespace, console: Console) -> None:
-    """Evaluate a LoRA, and print its gains over the base model and the verdict."""
-    if not args.lora:
-        evaluate_base(args, console)
-        return
+    """Evaluate a LoRA, mixes of several, or a model without one, and print a table and the findings."""
     lora, strength = args.lora, args.strength
-    if len(lora) == 1:
-        [lora] = lora
+    if len(lora) < 2:
+        lora = lora[0] if lora else None
         strengths = [value for values in args.strength or [[1.0]] for value in values]
         strength = strengths if len(strengths) > 1 else strengths[0]
     result = evaluate_lora(
@@ -189,15 +180,21 @@ def evaluate(args: Namespace, console: Console) -> None:
         allow_code=args.allow_code,
         make_display=partial(TerminalDisplay, console),
     )
-    if not isinstance(result, LoraEvaluation):
-        console.print(build_mix_table(result) if isinstance(result, MixComparison) else build_strength_table(result))
-        for line in result.list_closing_lines():
-            console.print(line, soft_wrap=True)
-        return
     config = result.config
-    name = lora if result.round is None else f"round {result.round}"
-    console.print(f"{name} at strength {strength:g} on {config.model.path}", soft_wrap=True)
+    lines = result.list_closing_lines()
+    if isinstance(result, LoraEvaluation):
+        name = lora if result.round is None else f"round {result.round}"
+        console.print(f"{name} at strength {strength:g} on {config.model.path}", soft_wrap=True)
+        table = build_results_table(result.base, result.aligned, config.trained_rewards, config.penalties)
+        lines = [*list_share_lines(result.base, result.aligned), *lines]
+    elif isinstance(result, Sweep):
+        table = build_sweep_table(result)
+    else:
+        console.print(f"{config.model.path} without a LoRA", soft_wrap=True)
+        table = Table(*SCORE_COLUMNS)
+        for row in result.list_score_rows():
+            table.add_row(*row)
     console.print(format_generation_settings(config), soft_wrap=True)
-    console.print(build_results_table(result.base, result.aligned, config.trained_rewards, config.penalties))
-    for line in (*list_share_lines(result.base, result.aligned), *result.list_closing_lines()):
+    console.print(table)
+    for line in lines:
         console.print(line, soft_wrap=True)

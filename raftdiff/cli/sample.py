@@ -20,17 +20,12 @@ from raftdiff.assembly.devices import get_default_device
 from raftdiff.assembly.prompts import add_triggers, load_model_prompts
 from raftdiff.assembly.rewards import build_reward
 from raftdiff.assembly.triggers import (
-    combine_triggers,
     describe_triggers,
-    read_base_triggers,
-    read_lora_triggers,
-    warn_if_trigger_is_unstated,
 )
 from raftdiff.config.loading import parse_config
 from raftdiff.config.overrides import GENERATION_SETTINGS, format_generation_settings, read_rewards
 from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, SamplingError
-from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.prompts import is_registered_source
 from raftdiff.functional.best_of_n import check_num_candidates
@@ -46,7 +41,7 @@ from raftdiff.runtime.processes.terminal import Console
 from raftdiff.storage.file_errors import wrap_os_errors
 from raftdiff.storage.files import write_file
 from raftdiff.verdict.validity import NON_FINITE_REASONS, check_finite
-from raftdiff.workflows.runs import find_enclosing_run
+from raftdiff.workflows.lora_source import LoraSource, is_run, read_triggers
 from raftdiff.workflows.saved_run import SavedRun, describe_base_strength, open_run
 
 from .best_of_n import build_results_table, format_summary
@@ -66,10 +61,7 @@ def run(args: Namespace, console: Console) -> None:
         lora = _find_lora(args, saved)
         file = find_lora_file(lora) if lora else None  # before the model is loaded
         prompts = _read_prompts(args.prompts, config.model)
-        triggers = combine_triggers([read_lora_triggers(lora) if lora else [], read_base_triggers(config.model)])
-        if lora and not args.no_trigger:
-            warn_if_trigger_is_unstated(lora)
-        if triggers and not args.no_trigger:
+        if not args.no_trigger and (triggers := read_triggers([LoraSource(file=lora)], config.model)):
             prompts = add_triggers(prompts, triggers)
             console.print(describe_triggers(triggers))
         if requirements := {weighted.reward.name: weighted.reward.requirement for weighted in rewards}:
@@ -128,8 +120,7 @@ def run(args: Namespace, console: Console) -> None:
 
 def _open_run(args: Namespace) -> AbstractContextManager[SavedRun | None]:
     """Open the run that trained --lora, if there is one."""
-    run_folder = find_enclosing_run(args.lora) if args.lora else None
-    if run_folder and RunPaths(run_folder).is_run:
+    if args.lora and is_run(args.lora):
         return open_run(args.lora, round=args.round, model=args.model)
     if args.round is not None:
         raise ConfigError("--round chooses among the LoRAs of a run: give its folder with --lora")
@@ -210,19 +201,9 @@ def _build_config(args: Namespace, config: RunConfig) -> RunConfig:
 def write_images(
     folder: Path, samples: Sequence[Sample], records: Sequence[Mapping[str, object]], *, columns: int
 ) -> Path:
-    """Write the images as PNG, a metadata.jsonl with their prompts and seeds, and a grid of all.
+    """Write the images as PNG, a metadata.jsonl with their prompts, seeds and `records`, and a grid of all.
 
-    Args:
-        folder: the folder to write to.
-        samples: the samples, ordered by prompt, then seed.
-        records: additional JSON fields for each sample.
-        columns: the number of samples per prompt, which form a row of the grid.
-
-    Returns:
-        The path of the grid.
-
-    Raises:
-        StorageError: the folder cannot be written.
+    The samples are ordered by prompt, and the `columns` seeds of each form a row. Returns the path of the grid.
     """
     with wrap_os_errors(folder / "metadata.jsonl"):
         folder.mkdir(parents=True, exist_ok=True)

@@ -25,8 +25,6 @@ class Curve:
     values: Sequence[float]
     lows: Sequence[float] = ()
     highs: Sequence[float] = ()
-    point_labels: Sequence[str] = ()
-    """A text to show beside each point, if any."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,7 +34,6 @@ class ScaledCurve:
     label: str
     points: list[tuple[float, float]]
     band: list[tuple[float, float]]
-    point_labels: list[tuple[float, float, str]]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,25 +57,10 @@ class Chart:
     BOTTOM = 164
 
 
-def draw_chart(
-    title: str,
-    role: str,
-    curves: Sequence[Curve],
-    *,
-    key: str = "",
-    quantity: bool = False,
-) -> Chart:
-    """Scale curves to the coordinates of one chart.
+def draw_chart(title: str, role: str, curves: Sequence[Curve], *, key: str = "") -> Chart:
+    """Scale curves with at least one point to the coordinates of a chart. Values that are not finite are skipped.
 
-    Args:
-        title: the title of the chart.
-        role: the badge next to the title, a `MetricRole`.
-        curves: the curves, with at least one point in total. Values that are not finite are skipped.
-        key: see `Chart.key`.
-        quantity: whether the x-axis is continuous. Otherwise its ticks are integers, and 0 is labeled "base".
-
-    Returns:
-        The chart, for the template macro `line_chart`.
+    The ticks of the x-axis are integers, and 0 is labeled "base". `role` is the badge beside the title.
     """
     xs: list[float] = []
     ys: list[float] = []
@@ -86,19 +68,12 @@ def draw_chart(
         xs.extend(curve.xs)
         ys.extend([*curve.values, *curve.lows, *curve.highs])
     ys = [y for y in ys if math.isfinite(y)] or [0.0]
-    x_values, x_decimals = _choose_ticks(min(xs), max(xs))
+    x_values, _ = _choose_ticks(min(xs), max(xs))
     y_values, y_decimals = _choose_ticks(min(ys), max(ys))
     x_axis = _Axis(low=min(xs), high=max(xs), start=Chart.LEFT + X_PADDING, end=Chart.RIGHT - X_PADDING)
     y_axis = _Axis(low=min(ys + y_values), high=max(ys + y_values), start=Chart.BOTTOM, end=Chart.TOP)
 
-    x_ticks = []
-    for x in x_values:
-        if not x_axis.low <= x <= x_axis.high:
-            continue
-        if quantity:
-            x_ticks.append((x_axis.scale(x), format_number(x, x_decimals)))
-        elif x == int(x):
-            x_ticks.append((x_axis.scale(x), _format_count(x)))
+    x_ticks = [(x_axis.scale(x), _format_count(x)) for x in x_values if x_axis.low <= x <= x_axis.high and x == int(x)]
     y_ticks = [(y_axis.scale(y), format_number(y, y_decimals)) for y in y_values]
     drawings = [_scale_curve(curve, x_axis, y_axis) for curve in curves]
     return Chart(title=title, role=role, key=key, drawings=drawings, x_ticks=x_ticks, y_ticks=y_ticks)
@@ -187,9 +162,7 @@ def _scale_curve(curve: Curve, x_axis: _Axis, y_axis: _Axis) -> ScaledCurve:
                 lower_edge.append((x_axis.scale(x), y_axis.scale(low)))
                 upper_edge.append((x_axis.scale(x), y_axis.scale(high)))
     band = lower_edge + upper_edge[::-1]
-    labeled = zip(curve.xs, curve.values, curve.point_labels, strict=False)
-    point_labels = [(x_axis.scale(x), y_axis.scale(y), label) for x, y, label in labeled if math.isfinite(y)]
-    return ScaledCurve(label=curve.label, points=points, band=band, point_labels=point_labels)
+    return ScaledCurve(label=curve.label, points=points, band=band)
 
 
 def _format_count(count: float) -> str:
@@ -219,15 +192,7 @@ def _choose_ticks(low: float, high: float, num_steps: int = 3) -> tuple[list[flo
 def build_held_out_curves(
     reports: Sequence[RoundReport], trained: Collection[str]
 ) -> list[tuple[str, str, Sequence[Curve]]]:
-    """Collect the evaluation metrics of a run over its rounds.
-
-    Args:
-        reports: the reports of the base model and of the finished rounds.
-        trained: the names of the rewards that the run trains on.
-
-    Returns:
-        The name, role and curves of each metric, trained ones first. There is one curve for each guidance scale.
-    """
+    """Return the name, the role and a curve for each guidance scale of each evaluation metric, trained ones first."""
     metrics: dict[str, dict[str, dict[int, Interval]]] = {}
     roles: dict[str, MetricRole] = {}
     for report in reports:
@@ -258,16 +223,7 @@ def _build_interval_curve(label: str, intervals_by_round: Mapping[int, Interval]
 
 
 def build_round_curves(reports: Sequence[RoundReport], trained: Collection[str]) -> dict[str, Curve]:
-    """Collect the means that every round records, also those without an evaluation.
-
-    Args:
-        reports: the reports of the base model and of the finished rounds.
-        trained: the names of the rewards that the run trains on.
-
-    Returns:
-        The curves by their keys: `samples/<name>` for each trained reward on the training samples, and
-        `training/<name>` for each training metric.
-    """
+    """Collect the means that every round records: `samples/<name>` for a trained reward, and `training/<name>`."""
     means_by_key: dict[str, dict[int, float]] = {}
     for report in reports:
         means = {f"samples/{name}": mean for name, mean in report.rewards.items() if name in trained}
@@ -286,16 +242,7 @@ def draw_round_chart(key: str, curves: Sequence[Curve]) -> Chart:
 
 
 def draw_charts(reports: Sequence[RoundReport], trained: Collection[str]) -> list[Chart]:
-    """Draw the learning curves of a run.
-
-    Args:
-        reports: the reports of the base model and of the finished rounds.
-        trained: the names of the rewards that the run trains on.
-
-    Returns:
-        A chart for each evaluation metric, for each trained reward on the training samples, and for each training
-        metric.
-    """
+    """Draw the learning curves of a run: the evaluation metrics, then the means that every round records."""
     charts = []
     for name, role, curves in build_held_out_curves(reports, trained):
         charts.append(draw_chart(name, role, curves, key=f"held-out/{name}"))

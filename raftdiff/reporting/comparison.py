@@ -70,11 +70,7 @@ class MethodResult:
 
 
 def build_comparison_table(results: Sequence[MethodResult]) -> Table:
-    """Build a table of gains and costs.
-
-    Args:
-        results: the result of each method. The first one determines the rows and the base values.
-    """
+    """Build a table of gains and costs. The first result determines the rows and the base values."""
     table = Table("gain in", header_style="bold")
     table.add_column("base", justify="right")
     for result in results:

@@ -18,11 +18,7 @@ def choose_decimals(interval: Interval) -> int:
 
 
 def format_number(value: float, decimals: int, *, signed: bool = False) -> str:
-    """Format a number with thousands separators and a typographic minus sign.
-
-    Returns:
-        The text, or `MISSING_VALUE` if the number is not finite.
-    """
+    """Format a number with thousands separators and a typographic minus, or as `MISSING_VALUE` if not finite."""
     if not math.isfinite(value):
         return MISSING_VALUE
     rounded = round(value, decimals) + 0.0  # adding 0.0 turns -0.0 into 0.0

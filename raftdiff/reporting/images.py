@@ -52,11 +52,7 @@ def _to_pil(image: torch.Tensor) -> Image.Image:
 
 
 def read_input_images(sample: Sample) -> list[torch.Tensor]:
-    """Read the input images that a sample was conditioned on.
-
-    Returns:
-        Each input image, uint8 [3, H, W], resized to fit within the sample's size.
-    """
+    """Read the input images of a sample, uint8 [3, H, W], resized to fit within its size."""
     height, width = sample.size
     images = [open_input_image(input_image) for input_image in list_input_images(sample.prompt)]
     return [to_tensor(ImageOps.contain(image, (width, height))) for image in images]
@@ -78,11 +74,7 @@ def find_preview_sample(samples: Sequence[Sample]) -> Sample | None:
 
 
 def make_thumbnail(sample: Sample) -> Image.Image:
-    """Load the image of a sample for display.
-
-    Returns:
-        An RGB image of at most `MAX_SIDE` pixels on each side.
-    """
+    """Load the image of a sample for display, in RGB and with at most `MAX_SIDE` pixels on each side."""
     [sample] = read_tensors([sample])
     assert sample.image is not None
     image = _to_pil(sample.image)
@@ -119,14 +111,7 @@ def view_input_images(prompt: Prompt) -> list[SampleView]:
 
 
 def embed_image(image: Image.Image) -> SampleView:
-    """Encode an image as a data URL.
-
-    Args:
-        image: the image. It is scaled down in place if it exceeds `MAX_SIDE`.
-
-    Returns:
-        A view with a PNG for small images, and a WebP for others.
-    """
+    """Encode an image as a data URL: a small one as PNG, others as WebP. It is scaled down to `MAX_SIDE` in place."""
     is_small = max(image.size) <= SMALL_SIDE
     image_format = "png" if is_small else "webp"
     image.thumbnail((MAX_SIDE, MAX_SIDE))
@@ -137,11 +122,7 @@ def embed_image(image: Image.Image) -> SampleView:
 
 
 def pair_samples(before: Sequence[Sample], after: Sequence[Sample], max_pairs: int) -> list[tuple[Sample, Sample]]:
-    """Match the samples of two models by prompt and seed.
-
-    Returns:
-        The first `(before, after)` pair of each prompt. If there is only one prompt, a pair for each seed.
-    """
+    """Return the first `(before, after)` pair with the same seed of each prompt, or all those of the only prompt."""
     aligned = {(sample.prompt.id, sample.seed): sample for sample in after}
     pairs: dict[str | int, tuple[Sample, Sample]] = {}
     has_one_prompt = len({sample.prompt.id for sample in before}) == 1
@@ -154,25 +135,13 @@ def pair_samples(before: Sequence[Sample], after: Sequence[Sample], max_pairs: i
 
 
 def view_pair(before: Sample, after: Sample) -> list[tuple[str, SampleView]]:
-    """Prepare a pair of samples for the template macro `pair_card`.
-
-    Returns:
-        A label and a view for each input image, then for both samples.
-    """
+    """Label the input images and both samples of a pair, for the template macro `pair_card`."""
     inputs = [("input", view) for view in view_input_images(before.prompt)]
     return [*inputs, ("before", view_sample(before)), ("after", view_sample(after))]
 
 
 def make_pair_grid(pairs: Sequence[tuple[Sample, Sample]]) -> Image.Image:
-    """Arrange pairs of images in a grid, one column for each pair.
-
-    Args:
-        pairs: at least one `(before, after)` pair of image samples.
-
-    Returns:
-        An image with rows for the input images, if any, then for before and after, at most `MAX_GRID_SIDE` pixels on
-        each side.
-    """
+    """Arrange at least one pair of images in columns: the input images, if any, then before and after."""
     base_samples = read_tensors([before for before, _ in pairs])
     aligned_samples = read_tensors([after for _, after in pairs])
     inputs_by_column = [read_input_images(sample) for sample in base_samples]

@@ -44,11 +44,7 @@ TASKS = {"image": ("diffusers", "text-to-image"), "text": ("peft", "text-generat
 
 
 def build_provenance(config: RunConfig) -> dict[str, str]:
-    """Describe a LoRA for the safetensors header of an exported file.
-
-    Returns:
-        The header entries. `rewards` and `base_loras` are JSON, with weights by name.
-    """
+    """Describe a LoRA for the header of its file. `rewards` and `base_loras` are JSON, with weights by name."""
     entries = {
         "version": __version__,
         "base_model": get_public_name(config.model.path),
@@ -82,7 +78,7 @@ def build_modelspec(config: RunConfig, samples: Sequence[Sample]) -> dict[str, s
         "modelspec.description": description,
         "ss_sd_model_name": get_public_name(config.model.path),  # as rgthree's nodes read it
     }
-    if sample := find_preview_sample([sample for sample in samples if not _has_input_images(sample)]):
+    if sample := find_preview_sample([sample for sample in samples if not sample.prompt.input_images]):
         height, width = sample.size
         thumbnail = make_thumbnail(sample)
         thumbnail.thumbnail(THUMBNAIL_SIZE)
@@ -133,15 +129,7 @@ class OtherWeights(NamedTuple):
 def write_model_card(
     folder: Path, result: Result, before: Sequence[Sample], after: Sequence[Sample], *, meta: JsonObject | None = None
 ) -> None:
-    """Write README.md and, for images that had no input images, before-after.webp.
-
-    Args:
-        folder: the folder of the exported adapter.
-        result: the result of the run.
-        before: the evaluation samples of the base model.
-        after: those of the aligned model.
-        meta: that of the folder's manifest, which says if verification found a `mismatch` or was `unverified`.
-    """
+    """Write README.md and, from the samples of both models, before-after.webp. `meta` is that of the manifest."""
     pictures = make_pictures(before, after)
     save_card(folder, format_model_card(result, has_preview=pictures.grid is not None, meta=meta or {}), pictures)
 
@@ -158,16 +146,12 @@ def format_model_card(
 ) -> str:
     """Return the text of README.md. It leaves out the verdict's advice, whose commands have local paths.
 
-    Args:
-        result: the result of the run.
-        has_preview: whether `PREVIEW_FILE` is beside the model card.
-        meta: as for `write_model_card`.
-        weights: those beside the card, if they are not in the run's folder `lora`.
+    `weights` are those beside the card, if they are not the ones in the run's folder `lora`.
     """
     config = result.config
     reward_names = [reward.reported_name for reward in (*config.rewards, *config.evaluation.held_out_rewards)]
     weights = weights or OtherWeights(result.verdict.round, 1.0, result.strength, result.evidence, "")
-    return _render_card(
+    return render_card(
         "card.md.jinja",
         config,
         has_preview=has_preview,
@@ -190,56 +174,11 @@ def format_model_card(
     )
 
 
-class MixedPart(NamedTuple):
-    """A LoRA in a mix."""
-
-    name: str
-    strength: float
-    description: str
-
-
-def format_mix_card(
-    config: RunConfig,
-    parts: Sequence[MixedPart],
-    *,
-    title: str,
-    evidence: Evidence | None,
-    command: str,
-    has_preview: bool,
-    meta: JsonObject,
-    load_snippet: str,
-) -> str:
-    """Return the text of README.md for a mix. See `format_model_card` and `OtherWeights` for the arguments."""
-    return _render_card(
-        "mix_card.md.jinja",
-        config,
-        has_preview=has_preview,
-        title=title,
-        parts=parts,
-        evidence=evidence,
-        command=command,
-        meta=meta,
-        load_snippet=load_snippet,
-    )
-
-
-def _render_card(template: str, config: RunConfig, *, has_preview: bool, **values: object) -> str:
-    return (
-        _create_environment()
-        .get_template(template)
-        .render(
-            front_matter=_build_front_matter(config),
-            config=config,
-            on_hub=is_hub_id(config.model.path),
-            preview_file=PREVIEW_FILE if has_preview else None,
-            **values,
-        )
-    )
-
-
-def _has_input_images(sample: Sample) -> bool:
-    """Return True if a sample was made from the user's images, which it may resemble closely."""
-    return bool(sample.prompt.input_images)
+def render_card(template: str, config: RunConfig, *, has_preview: bool, **values: object) -> str:
+    """Return the text of README.md from `card.md.jinja` or `mix_card.md.jinja`."""
+    values["preview_file"] = PREVIEW_FILE if has_preview else None
+    card = _create_environment().get_template(template)
+    return card.render(front_matter=_build_front_matter(config), config=config, **values)
 
 
 def _hide_snippet_paths(snippet: str) -> str:
@@ -269,7 +208,7 @@ def escape_markdown(text: str) -> str:
 @cache
 def _create_environment() -> jinja2.Environment:
     markdown = create_environment(TEMPLATES).overlay(autoescape=False, keep_trailing_newline=True)
-    markdown.globals = {**markdown.globals, "build_share_charts": build_share_charts}
+    markdown.globals = {**markdown.globals, "build_share_charts": build_share_charts, "is_hub_id": is_hub_id}
     markdown.filters["by_guidance"] = group_by_guidance
     markdown.filters["guidance"] = format_guidance
     markdown.filters["plain"] = escape_markdown

@@ -103,11 +103,7 @@ class Comparison:
 
 
 def read_outcome(method: str, config: RunConfig) -> RunOutcome:
-    """Read a finished run from its folder.
-
-    Returns:
-        Its reports and evaluation samples. The images stay on disk.
-    """
+    """Read the reports and the evaluation samples of a finished run. The images stay on disk."""
     reports = read_metrics(config.paths.metrics)
     evaluated = [report for report in reports if report.evaluations]
     store = open_evaluation_store(config.folder, evaluated[0].evaluations[0].guidance_scale)
@@ -129,11 +125,7 @@ def group_by_method(outcomes: Sequence[RunOutcome]) -> dict[str, list[RunOutcome
 
 
 def summarize_methods(outcomes: Sequence[RunOutcome]) -> list[MethodResult]:
-    """Average the runs of each method.
-
-    Returns:
-        For each method, its gains over the base model at the end of the budget, and its mean cost.
-    """
+    """Average the gains at the end of the budget, and the costs, over the runs of each method."""
     return [_summarize_method(method, runs) for method, runs in group_by_method(outcomes).items()]
 
 

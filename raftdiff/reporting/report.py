@@ -112,21 +112,9 @@ def write_evaluation_report(
     folder: Path,
     list_samples: Callable[[FinalPart], tuple[list[Sample], list[Sample]]],
 ) -> None:
-    """Write the report of `raftdiff evaluate` at one strength.
+    """Write the report of `raftdiff evaluate` at one strength atomically.
 
-    Args:
-        path: the HTML file, which is written atomically.
-        config: the settings of the evaluation.
-        pair: the evaluations of both models on the user's prompts.
-        verdict: the verdict on the LoRA.
-        title: the name of the LoRA.
-        lora: its path and strength.
-        strength_note: says what strength 1 is.
-        folder: the folder in which the final evaluation has stored its samples.
-        list_samples: returns the samples of both models in a part of it.
-
-    Raises:
-        StorageError: the file cannot be written.
+    `lora` says what was evaluated. `folder` has the samples, and `list_samples` lists those of both models in a part.
     """
     pair_views = _view_pairs(pair_samples(*list_samples("held-out"), MAX_PAIRS))
     used_settings: dict[str, Any] = {
@@ -214,11 +202,7 @@ def _measure_disk_usage(run_folder: Path) -> dict[str, int]:
 
 
 def sum_stage_costs(reports: Sequence[RoundReport]) -> list[StageCost]:
-    """Sum the cost of each stage over the rounds.
-
-    Returns:
-        One total for each stage, in the order in which the stages first ran.
-    """
+    """Sum the cost of each stage over the rounds, in the order in which the stages first ran."""
     costs_by_stage: dict[str, list[StageCost]] = {}
     for report in reports:
         for cost in report.costs:
@@ -237,11 +221,7 @@ def _sum_costs(stage: str, costs: Sequence[StageCost]) -> StageCost:
 
 
 def sum_work(reports: Sequence[RoundReport]) -> dict[str, int]:
-    """Count the compute of a run over all stages and rounds.
-
-    Returns:
-        The number of `passes`, and of `decodes` and `scorings` unless they are 0.
-    """
+    """Count the `passes` of a run over all stages and rounds, and its `decodes` and `scorings` unless they are 0."""
     total = _sum_costs("total", sum_stage_costs(reports))
     work = {"passes": total.passes}
     if total.decodes:
@@ -252,20 +232,12 @@ def sum_work(reports: Sequence[RoundReport]) -> dict[str, int]:
 
 
 def redact_settings(config: RunConfig) -> dict[str, Json]:
-    """Prepare settings for publication.
-
-    Returns:
-        The settings as JSON values, without `name`, `output`, API keys, tokens, passwords and credentials in URLs.
-    """
+    """Return the settings as JSON values, without `name`, `output`, keys, tokens, passwords and URL credentials."""
     return _remove_secrets(config.model_dump(mode="json", exclude={"name", "output"}))
 
 
 def dump_redacted_settings(config: BaseConfig) -> str:
-    """Format settings for a page that may be shared.
-
-    Returns:
-        YAML without API keys, tokens, passwords and credentials in URLs.
-    """
+    """Format settings as YAML for a page that may be shared, without keys, tokens, passwords and URL credentials."""
     return dump_yaml(_remove_secrets(config.model_dump(mode="json")))
 
 

@@ -41,12 +41,7 @@ class ShareChart:
 
 
 def build_share_charts(base: Sequence[Evaluation], aligned: Sequence[Evaluation] = ()) -> list[ShareChart]:
-    """Build a chart for each guidance scale and each reward that assigns classes.
-
-    Args:
-        base: the evaluations of the base model, one for each guidance scale.
-        aligned: those of the aligned model, if there is one.
-    """
+    """Build a chart for each guidance scale and each reward that assigns classes."""
     charts = []
     for index, evaluation in enumerate(base):
         models = {"base": evaluation, "aligned": aligned[index]} if aligned else {"base": evaluation}
@@ -95,7 +90,7 @@ def format_shares(classes: Sequence[str], shares: Sequence[Interval]) -> str:
 
 
 def list_share_lines(base: Sequence[Evaluation], aligned: Sequence[Evaluation] = ()) -> list[str]:
-    """Return a line for each chart and model. See `build_share_charts` for the arguments."""
+    """Return a line for each chart and model."""
     return [
         f"{chart.title}, {label} model: {format_shares(chart.classes, shares)}"
         for chart in build_share_charts(base, aligned)

@@ -24,14 +24,9 @@ SIGNATURE = {"Software": "raftdiff"}  # tells these files from others that happe
 
 
 def write_sidecars(lora: Path, config: RunConfig, samples: Sequence[Sample]) -> None:
-    """Write the preview of a LoRA, and its triggers as Forge and InvokeAI read them.
+    """Write the first valid sample of a LoRA as its preview, and its triggers as Forge and InvokeAI read them.
 
     A file of that name from another source is kept, with a warning.
-
-    Args:
-        lora: the safetensors file.
-        config: the run's settings.
-        samples: samples of the LoRA. The first valid image, if any, becomes the preview.
     """
     contents = {".json": json.dumps({"activation text": config.trigger or "", **SIGNATURE}, indent=2).encode()}
     if sample := find_preview_sample(samples):

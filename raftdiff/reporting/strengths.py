@@ -1,27 +1,35 @@
-"""The evaluations of a LoRA at several strengths: a table, a plot, a grid of images and a recommended value."""
+"""The evaluations of a LoRA at several strengths, or of several mixes: a table, plots, a grid and a recommendation."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterable, Mapping, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
+from itertools import combinations
 from pathlib import Path
+from typing import Any, Generic, TypeVar
 
 from raftdiff.config.schema import RunConfig
-from raftdiff.core.types import FinalPart, PairedEvaluation, Sample
+from raftdiff.core.commands import format_command
+from raftdiff.core.types import FinalPart, Interval, PairedEvaluation, Sample
 from raftdiff.runtime.processes.terminal import Table, to_literal_text
 from raftdiff.storage.files import write_file
 from raftdiff.verdict.history import History
+from raftdiff.verdict.mixes import Mix, MixChoice, choose_mix, format_mix
 from raftdiff.verdict.strength import describe_harm
 from raftdiff.verdict.verdict import Verdict
 from raftdiff.verdict.wording import join_names, list_losses
 
-from .charts import Chart, Curve, draw_chart
-from .images import SampleView, pair_samples, view_sample
+from .charts import Point, Scatter, draw_scatter
+from .images import pair_samples, view_sample
 from .pages import render_page
 from .tables import CHANGE_STYLES, MetricRow, build_metric_rows, split_tables
 
 NUM_GRID_COLUMNS = 6  # prompts, or seeds of the only one
+MAX_PLOTS = 15  # all pairs of six goals
+
+Strength = TypeVar("Strength", bound=float | Mix)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,22 +47,89 @@ class StrengthResult:
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
-class StrengthComparison:
-    """The evaluations of a LoRA at several strengths, on the same prompts and seeds.
-
-    Printed, it is a table and the recommendation.
-    """
+class Sweep(ABC, Generic[Strength]):
+    """Evaluations that differ only in the strengths of their LoRAs. Printed, it is a table and the recommendation."""
 
     config: RunConfig
     """The settings that were used."""
-    results: Mapping[float, StrengthResult]
-    """By strength, in rising order."""
+    results: Mapping[Strength, StrengthResult]
+    """By the strength of the LoRA, in rising order, or by the strengths of a mix."""
     report_path: Path
-    """The report, with the table, a plot, and the same seeds at each strength."""
+    """The report, with plots, the table, and the same seeds at each strength."""
     strength_note: str = ""
-    """A sentence that says what strength 1 is."""
+    """Says what strength 1 is."""
 
     @property
+    @abstractmethod
+    def recommended(self) -> Strength | None:
+        """The strength to use, if there is one."""
+
+    @property
+    @abstractmethod
+    def summary(self) -> str:
+        """The recommendation, or the reason why there is none."""
+
+    @property
+    @abstractmethod
+    def goals(self) -> list[str]:
+        """The metrics that should improve."""
+
+    @property
+    @abstractmethod
+    def remarks(self) -> list[str]:
+        """Sentences on single results."""
+
+    @property
+    def export_command(self) -> str | None:
+        """The command that writes a recommended mix as one file."""
+        return None
+
+    @property
+    def cautions(self) -> list[str]:
+        """The cautions of all verdicts."""
+        return list(dict.fromkeys(caution for result in self.results.values() for caution in result.verdict.cautions))
+
+    @cached_property
+    def rows(self) -> dict[Strength, list[MetricRow]]:
+        """The goals, the other rewards and the diversity at each strength, at the first guidance scale."""
+        trained, penalties = self.config.trained_rewards, self.config.penalties
+        rows = {}
+        for strength, result in self.results.items():
+            main = split_tables(build_metric_rows(result.pair.base, result.pair.aligned, trained, penalties)).main
+            rows[strength] = [row for row in main if row.metric != "reward" or "reward" in self.goals]
+        return rows
+
+    @cached_property
+    def table(self) -> dict[str, list[MetricRow | None]]:
+        """For each metric, its row at each strength. None if no sample has it there."""
+        by_strength = [{row.metric: row for row in rows} for rows in self.rows.values()]
+        names = dict.fromkeys(name for rows in by_strength for name in rows)
+        return {name: [rows.get(name) for rows in by_strength] for name in names}
+
+    def list_marks(self, strength: Strength) -> list[str]:
+        """Return the words that set a result apart."""
+        return ["recommended"] if strength == self.recommended else []
+
+    def list_closing_lines(self) -> list[str]:
+        """Return the lines below the table: the remarks, the recommendation, its export and the report."""
+        lines = [self.strength_note, *self.remarks, self.summary, *self.cautions]
+        if self.export_command:
+            lines.append(f"export  {self.export_command}")
+        return [*filter(None, lines), f"report  {self.report_path}"]
+
+    def __repr__(self) -> str:
+        cells = [["gain at strength", *self.table, ""]]
+        for label, rows, marks in _list_lines(self):
+            cells.append([label, *(row.gain if row else "" for row in rows), marks])
+        widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+        lines = ["  ".join(map(str.ljust, line, widths)).rstrip() for line in cells]
+        return "\n".join([*lines, *self.list_closing_lines()]).replace("\N{MINUS SIGN}", "-")
+
+
+class StrengthComparison(Sweep[float]):
+    """The evaluations of a LoRA at several strengths, on the same prompts and seeds."""
+
+    @cached_property
     def recommended(self) -> float | None:
         """The strength with the highest gain among those that are `healthy` and do no harm. None if there is none."""
         gains = {
@@ -79,114 +154,124 @@ class StrengthComparison:
         )
 
     @property
-    def rows(self) -> dict[float, list[MetricRow]]:
-        """The rewards and the diversity at each strength, at the first guidance scale."""
-        return {strength: _list_rows(self.config, result) for strength, result in self.results.items()}
+    def goals(self) -> list[str]:
+        """The combined reward."""
+        return ["reward"]
 
     @property
-    def table(self) -> dict[str, list[MetricRow | None]]:
-        """For each metric, its row at each strength. None if no sample has it there."""
-        return tabulate_results(self.config, self.results.values())
+    def remarks(self) -> list[str]:
+        """The verdict at each strength."""
+        return [f"At {strength:g}: {result.verdict.summary}" for strength, result in self.results.items()]
 
-    def list_closing_lines(self) -> list[str]:
-        """Return the lines below the table: the verdict at each strength, the recommendation and the report."""
-        lines = [f"At {strength:g}: {result.verdict.summary}" for strength, result in self.results.items()]
-        return [
-            *filter(None, [self.strength_note]),
-            *lines,
-            self.summary,
-            *self.cautions,
-            f"report  {self.report_path}",
-        ]
+
+@dataclass(frozen=True, kw_only=True, repr=False)
+class MixComparison(Sweep[Mix]):
+    """The evaluations of several mixes of LoRAs, on the same prompts and seeds."""
+
+    export_arguments: Sequence[object]
+    """What `raftdiff export` needs besides the strengths."""
+
+    @cached_property
+    def _choice(self) -> MixChoice:
+        return choose_mix(self.config, {mix: result.pair for mix, result in self.results.items()})
 
     @property
-    def cautions(self) -> list[str]:
-        """The cautions of all verdicts."""
-        return list(dict.fromkeys(caution for result in self.results.values() for caution in result.verdict.cautions))
+    def recommended(self) -> Mix | None:
+        """The strengths that improve every goal without harm, and the weakest goal most. None if there are none."""
+        return self._choice.recommended
 
-    def __repr__(self) -> str:
-        cells = [["gain at strength", *(f"{strength:g}" for strength in self.results)]]
-        cells += [[name, *(row.gain if row else "" for row in rows)] for name, rows in self.table.items()]
-        width = max(len(name) for name, *_ in cells)
-        lines = [name.ljust(width) + "".join(value.rjust(10) for value in values) for name, *values in cells]
-        return "\n".join([*lines, *self.list_closing_lines()]).replace("\N{MINUS SIGN}", "-")
+    @property
+    def frontier(self) -> list[Mix]:
+        """The mixes that no other beats in every goal, by their means. Broken and collapsed ones are left out."""
+        return self._choice.frontier
+
+    @property
+    def summary(self) -> str:
+        """The recommendation, or the reason why there is none."""
+        return self._choice.summary
+
+    @property
+    def goals(self) -> list[str]:
+        """The rewards that the mixes trade."""
+        return list(self.config.trained_rewards)
+
+    @property
+    def remarks(self) -> list[str]:
+        """The harm of each mix that does any, such as a fall in a held-out reward or in the diversity."""
+        return [f"At the strengths {format_mix(mix)}, {clause}." for mix, clause in self._choice.harm.items()]
+
+    @property
+    def export_command(self) -> str | None:
+        """The command that writes the recommended mix as one file."""
+        if self.recommended is None:
+            return None
+        strengths = format_mix(self.recommended).split()
+        return format_command("raftdiff", "export", *self.export_arguments, "--strength", *strengths)
+
+    def list_marks(self, strength: Mix) -> list[str]:
+        """Return `recommended`, or else whether a mix is `unbeaten` and does `harm`."""
+        marked = {"unbeaten": self.frontier, "harm": self._choice.harm}
+        return super().list_marks(strength) or [mark for mark, mixes in marked.items() if strength in mixes]
 
 
-def _list_rows(config: RunConfig, result: StrengthResult) -> list[MetricRow]:
-    rows = build_metric_rows(result.pair.base, result.pair.aligned, config.trained_rewards, config.penalties)
-    return split_tables(rows).main
+def _list_lines(sweep: Sweep[Any]) -> list[tuple[str, list[MetricRow | None], str]]:
+    """Return the lines of the table: the strength, its row of each metric, and its marks."""
+    lines = zip(sweep.results, *sweep.table.values(), strict=True)
+    return [(format_mix(strength), rows, ", ".join(sweep.list_marks(strength))) for strength, *rows in lines]
 
 
-def tabulate_results(config: RunConfig, results: Iterable[StrengthResult]) -> dict[str, list[MetricRow | None]]:
-    """Return the row of each reward and of the diversity in each result. None if no sample has it there."""
-    by_result = [{row.metric: row for row in _list_rows(config, result)} for result in results]
-    names = dict.fromkeys(name for rows in by_result for name in rows)
-    return {name: [rows.get(name) for rows in by_result] for name in names}
-
-
-def build_strength_table(comparison: StrengthComparison) -> Table:
+def build_sweep_table(sweep: Sweep) -> Table:
     """Build the table for the terminal: the gain in each metric at each strength."""
-    table = Table(header_style="bold")
-    table.add_column("gain at strength")
-    for strength in comparison.results:
-        table.add_column(f"{strength:g}", justify="right")
-    for name, rows in comparison.table.items():
-        table.add_row(
-            name, *(to_literal_text(row.gain, style=CHANGE_STYLES[row.verdict]) if row else "" for row in rows)
-        )
+    table = Table("gain at strength", header_style="bold")
+    for name in (*sweep.table, ""):
+        table.add_column(name, justify="right")
+    for label, rows, marks in _list_lines(sweep):
+        gains = [to_literal_text(row.gain, style=CHANGE_STYLES[row.verdict]) if row else "" for row in rows]
+        table.add_row(label, *gains, marks)
     return table
 
 
-def write_strength_report(
-    comparison: StrengthComparison, samples: Sequence[tuple[Sequence[Sample], Sequence[Sample]]], *, title: str
+def write_sweep_report(
+    sweep: Sweep, samples: Sequence[tuple[Sequence[Sample], Sequence[Sample]]], *, title: str
 ) -> None:
-    """Write the report atomically. `samples` are those of the base model and of each strength."""
-    labels = [f"Strength {strength:g}" for strength in comparison.results]
-    captions, grid = view_grid(dict(zip(labels, samples, strict=True)))
+    """Write the report atomically. `samples` are those of the base model and of the LoRA, at each strength."""
+    pairs = [pair_samples(before, after, NUM_GRID_COLUMNS) for before, after in samples]
+    base_samples = [sample for sample, _ in pairs[0]]
+    grid = {"Base model": [view_sample(sample) for sample in base_samples]}
+    for strength, row in zip(sweep.results, pairs, strict=True):
+        grid[f"Strength {format_mix(strength)}"] = [view_sample(sample) for _, sample in row[: len(base_samples)]]
     html = render_page(
         "strengths.html.jinja",
         title=title,
-        comparison=comparison,
-        charts=_draw_trade_offs(comparison),
-        captions=captions,
+        sweep=sweep,
+        is_mix=isinstance(sweep, MixComparison),
+        lines=_list_lines(sweep),
+        plots=_draw_trade_offs(sweep),
+        captions=[sample.prompt.text for sample in base_samples],
         grid=grid,
     )
-    write_file(comparison.report_path, html.encode())
+    write_file(sweep.report_path, html.encode())
 
 
-def _draw_trade_offs(comparison: StrengthComparison) -> list[Chart]:
-    """Plot the change in each other metric against the gain in the objective, from the base model on."""
-    evaluations = [result.pair.aligned[0] for result in comparison.results.values()]
-    trained = comparison.config.trained_rewards
-    objective = ("reward", *trained) if len(trained) == 1 else ("reward",)
-    charts = []
-    for name in comparison.table:
-        if name in objective or not all({name, "reward"} <= each.gains.keys() for each in evaluations):
-            continue
-        changes = [evaluation.gains[name] for evaluation in evaluations]
-        curve = Curve(
-            label=name,
-            xs=[0.0, *(evaluation.gains["reward"].mean for evaluation in evaluations)],
-            values=[0.0, *(change.mean for change in changes)],
-            lows=[0.0, *(change.low for change in changes)],
-            highs=[0.0, *(change.high for change in changes)],
-            point_labels=["", *(f"{strength:g}" for strength in comparison.results)],
-        )
-        if all(map(math.isfinite, curve.xs)):
-            charts.append(draw_chart(f"change in {name}", "", [curve], quantity=True))
-    return charts
+def _draw_trade_offs(sweep: Sweep) -> list[Scatter]:
+    """Plot the goals against each other, and a single goal against each metric that is not the same."""
+    trained = sweep.config.trained_rewards
+    measured = [name for name, rows in sweep.table.items() if all(rows)]
+    goals = [name for name in sweep.goals if name in measured]
+    others = [name for name in measured if name not in goals and [name] != list(trained)]
+    axes = list(combinations(goals, 2)) or [(goal, name) for goal in goals for name in others]
+    zero = Interval(mean=0.0, low=0.0, high=0.0, count=0)
 
+    def name_axis(name: str) -> str:
+        return f"change in {name}{' (lower is better)' if name in sweep.config.penalties else ''}"
 
-def view_grid(
-    samples: Mapping[str, tuple[Sequence[Sample], Sequence[Sample]]],
-) -> tuple[list[str], dict[str, Sequence[SampleView]]]:
-    """Return the prompt of each column, and the rows by label. `samples` has those of the base model and of a row."""
-    captions: list[str] = []
-    grid: dict[str, Sequence[SampleView]] = {}
-    for label, (before, after) in samples.items():
-        pairs = pair_samples(before, after, NUM_GRID_COLUMNS)
-        if not grid:
-            captions = [sample.prompt.text for sample, _ in pairs]
-            grid["Base model"] = [view_sample(sample) for sample, _ in pairs]
-        grid[label] = [view_sample(sample) for _, sample in pairs[: len(captions)]]
-    return captions, grid
+    plots = []
+    for x, y in axes[:MAX_PLOTS]:
+        points = [Point(x=zero, y=zero, label="base", style="base")]
+        for number, (strength, result) in enumerate(sweep.results.items(), start=1):
+            gains = result.pair.aligned[0].gains
+            label = str(number) if isinstance(sweep, MixComparison) else format_mix(strength)
+            if {x, y} <= gains.keys():
+                points.append(Point(x=gains[x], y=gains[y], label=label, style=" ".join(sweep.list_marks(strength))))
+        plots.append(draw_scatter(name_axis(x), name_axis(y), points))
+    return plots

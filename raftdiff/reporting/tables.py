@@ -46,17 +46,7 @@ class MetricRow:
 def build_metric_rows(
     base: Sequence[Evaluation], aligned: Sequence[Evaluation], trained: Collection[str], penalties: Collection[str] = ()
 ) -> list[MetricRow]:
-    """Format the metrics of the base and the aligned model for a table.
-
-    Args:
-        base: the evaluations of the base model, one for each guidance scale.
-        aligned: those of the aligned model.
-        trained: the names of the rewards that the run trains on.
-        penalties: the names of the rewards for which lower is better.
-
-    Returns:
-        A row for each guidance scale and metric of `aligned`, trained metrics first.
-    """
+    """Format a row for each guidance scale and metric, trained ones first. For `penalties`, lower is better."""
     base_by_scale = {evaluation.guidance_scale: evaluation for evaluation in base}
     rows = []
     for evaluation in aligned:
@@ -86,11 +76,7 @@ def build_metric_rows(
 def classify_gain(
     name: str, role: MetricRole, gain: Interval | None, penalties: Collection[str]
 ) -> Literal["better", "worse", "unsure"]:
-    """Decide whether a gain is an improvement, which determines its color in all tables.
-
-    Returns:
-        `unsure` for a statistic, and for an interval that includes zero.
-    """
+    """Decide the color of a gain in all tables. It is `unsure` for a statistic, and if its interval includes zero."""
     measures_quality = bool(role) or name in ("diversity", TRUNCATED)
     if not measures_quality or gain is None or not gain.excludes_zero:
         return "unsure"
@@ -120,27 +106,14 @@ def split_tables(rows: Sequence[MetricRow]) -> ReportTables:
 
 
 def format_guidance(scale: float, modality: Modality = "image") -> str:
-    """Label an evaluation.
-
-    Args:
-        scale: its guidance scale; 1 is no guidance.
-        modality: what the model generates. Language models have no guidance.
-
-    Returns:
-        A label such as `guidance scale 4`.
-    """
+    """Label an evaluation, as in `guidance scale 4`. Language models have no guidance."""
     if modality == "text":
         return "evaluation prompts"
     return "without guidance" if scale <= 1 else f"guidance scale {scale:g}"
 
 
 def get_metric_roles(evaluation: Evaluation, trained: Collection[str]) -> dict[str, MetricRole]:
-    """Classify the metrics of an evaluation.
-
-    Returns:
-        The role of each metric by name, in display order: the combined reward, trained rewards, held-out rewards,
-        statistics.
-    """
+    """Return the role of each metric in display order: the combined reward, trained and held-out ones, statistics."""
     names = sorted(evaluation.metrics, key=lambda name: (name not in ("reward", HELD_OUT_PAIRS), name))
     roles: dict[str, MetricRole] = {}
     for name in names:
@@ -157,11 +130,7 @@ def get_metric_roles(evaluation: Evaluation, trained: Collection[str]) -> dict[s
 def build_results_table(
     base: Sequence[Evaluation], aligned: Sequence[Evaluation], trained: Collection[str], penalties: Collection[str] = ()
 ) -> Table:
-    """Build the table that is printed at the end of a run. See `build_metric_rows` for the arguments.
-
-    Returns:
-        A table with each metric's means, gain and 95% confidence interval. The prediction norm is left to the report.
-    """
+    """Build the table that is printed at the end of a run. The prediction norm is left to the report."""
     table = Table(header_style="bold")
     table.add_column("metric")
     table.add_column("", style="dim")

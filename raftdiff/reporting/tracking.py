@@ -113,18 +113,7 @@ class _WandbTracker(Tracker):
 
 
 def build_tracker(config: RunConfig, accelerator: Accelerator) -> Tracker:
-    """Build the configured tracker.
-
-    Args:
-        config: the run's configuration.
-        accelerator: the processes of the run. Only the main one logs anything.
-
-    Returns:
-        The tracker, which has not been started.
-
-    Raises:
-        MissingExtraError: the tracker is not installed.
-    """
+    """Build the configured tracker, which logs only in the main process. Raises MissingExtraError if it is absent."""
     if config.tracker == "none" or not accelerator.is_main_process:
         return Tracker()
     if config.tracker == "tensorboard":

@@ -27,15 +27,7 @@ def get_public_name(path: str) -> str:
 
 
 def describe_usage(config: RunConfig, file_name: str) -> list[str]:
-    """Say where to copy the file of a run, and what else it needs to give the images of the report.
-
-    Args:
-        config: the settings of the run.
-        file_name: the name of its file for ComfyUI.
-
-    Returns:
-        Sentences in plain text.
-    """
+    """Say where to copy a run's file for ComfyUI, and what else it needs to give the images of the report."""
     return [f"Copy {file_name} to ComfyUI/models/loras.", *describe_requirements(config, has_file=True)]
 
 

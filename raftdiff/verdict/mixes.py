@@ -47,9 +47,9 @@ def list_default_mixes(num_loras: int) -> list[Mix]:
     return [tuple(round(float(strength), 2) for strength in mix) for mix in ordered]
 
 
-def format_mix(mix: Mix) -> str:
-    """Format the strengths of a mix as the command line takes them."""
-    return " ".join(f"{strength:g}" for strength in mix)
+def format_mix(mix: Mix | float) -> str:
+    """Format the strengths of a mix, or that of one LoRA, as the command line takes them."""
+    return " ".join(f"{strength:g}" for strength in np.atleast_1d(mix))
 
 
 def choose_mix(config: RunConfig, pairs: Mapping[Mix, PairedEvaluation]) -> MixChoice:

@@ -61,30 +61,30 @@ def describe_repetition(pair: PairedEvaluation) -> list[str]:
     ]
 
 
-def find_settling_seeds(evidence: History, round: int) -> int | None:
-    """Return the seeds for each prompt that would prove the gain or rule out a useful one, if its mean stays.
+def find_settling_seeds(evidence: History, round: int, name: str) -> int | None:
+    """Return the seeds for each prompt that would prove a reward's gain or rule out a useful one, if its mean stays.
 
     None if that takes too many. More seeds do not reduce the variance between prompts.
     """
     num_seeds = evidence.seeds_per_prompt
-    gain = evidence.compare("reward", round)
-    strict_gain = evidence.compare("reward", round, num_metrics=count_tests(evidence.num_repetitions + 1))
-    seed_fraction = _estimate_seed_fraction(evidence, round)
+    gain = evidence.compare(name, round)
+    strict_gain = evidence.compare(name, round, num_metrics=count_tests(evidence.num_repetitions + 1))
+    seed_fraction = _estimate_seed_fraction(evidence, round, name)
     factor = MIN_SEED_FACTOR
     while factor == MIN_SEED_FACTOR or factor * count_samples(evidence.base) <= MAX_ADVISED_SAMPLES:
         shrinkage = math.sqrt(1 - seed_fraction + seed_fraction / factor)
         low = gain.mean - shrinkage * (gain.mean - strict_gain.low)
         high = gain.mean + shrinkage * (gain.high - gain.mean)
-        if low > 0 or high < evidence.useful_gain:
+        if low > 0 or high < evidence.compute_useful_change(name):
             return factor * num_seeds
         factor *= 2
     return None
 
 
-def _estimate_seed_fraction(evidence: History, round: int) -> float:
+def _estimate_seed_fraction(evidence: History, round: int, name: str) -> float:
     """Estimate the fraction of the variance of the mean gain that is due to the seeds. With one seed, it may be all."""
     num_seeds = evidence.seeds_per_prompt
-    gain_N = np.subtract(evidence.evaluations[round].per_sample["reward"], evidence.base.per_sample["reward"])
+    gain_N = np.subtract(evidence.evaluations[round].per_sample[name], evidence.base.per_sample[name])
     gain_PK = gain_N.reshape(-1, num_seeds)
     gain_PK = gain_PK[~np.isnan(gain_PK).any(axis=1)]
     if min(gain_PK.shape) < 2:

@@ -405,7 +405,7 @@ def _classify_gain(evidence: History, round: int, history: History) -> Finding:
         return Finding("inconclusive", reason, advice, TOO_FEW_SCORES)
     if biased := list_unreduced_biases(evidence, round):
         reason += f", and the class shares of {join_names(biased)} are not clearly closer to their targets"
-        return Finding("inconclusive", reason, _suggest_remedy(history, may_gain=True), STILL_BIASED)
+        return Finding("inconclusive", reason, _advise_on_bias(evidence, round, biased, history), STILL_BIASED)
     if evidence.has_significant_gain(evidence.objective, round):
         return Finding("healthy", f"{reason}, a significant gain")
     if gain.low > 0:
@@ -613,12 +613,19 @@ def _advise_on_open_gain(evidence: History, round: int, history: History) -> str
     return _advise_seeds_first(evidence, round, _suggest_remedy(history, may_gain=True))
 
 
-def _advise_seeds_first(evidence: History, round: int, remedy: str) -> str:
-    """Put more seeds before a remedy that takes training, if they would settle the result."""
-    num_seeds = find_settling_seeds(evidence, round) if evidence.objective == "reward" else None
-    if num_seeds is None:
+def _advise_on_bias(evidence: History, round: int, biased: Sequence[str], history: History) -> str:
+    remedy = _suggest_remedy(history, may_gain=True)
+    if any(evidence.compare(name, round).low > 0 for name in biased):  # the gain is clear, but the worst share stays
+        return remedy
+    return _advise_seeds_first(evidence, round, remedy, biased)
+
+
+def _advise_seeds_first(evidence: History, round: int, remedy: str, names: Sequence[str] = ("reward",)) -> str:
+    """Put more seeds before a remedy that takes training, if they would settle the gains in these rewards."""
+    needed = [find_settling_seeds(evidence, round, name) for name in names if name in evidence.base.per_sample]
+    if not needed or None in needed:
         return f"Compare the samples in the report. More seeds would probably not settle it. {remedy}"
-    command = format_evaluate(evidence.config, seeds=num_seeds)
+    command = format_evaluate(evidence.config, seeds=max(filter(None, needed)))
     return f"More seeds should settle it, so first measure the gain with `{command}`. If it stays small: {remedy}"
 
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, overload
 
 from raftdiff.assembly.devices import get_default_device
-from raftdiff.assembly.rewards import as_reward, assign_reward_names, list_weighted_rewards
+from raftdiff.assembly.rewards import assign_reward_names, list_weighted_rewards
 from raftdiff.config.loading import validate_settings
 from raftdiff.config.overrides import GENERATION_SETTINGS, override_config
 from raftdiff.config.paths import expand_path
@@ -19,20 +19,20 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Evaluation, Modality
 from raftdiff.data.prompts import PromptSource, serialize_source
-from raftdiff.reporting.mixes import MixComparison
-from raftdiff.reporting.strengths import StrengthComparison
+from raftdiff.reporting.base_report import BaseEvaluation, write_base_report
+from raftdiff.reporting.strengths import MixComparison, StrengthComparison
 from raftdiff.runtime.devices.batches import explain_out_of_memory
 from raftdiff.runtime.devices.torch_state import default_torch_state
 from raftdiff.runtime.network.hub_kernels import block_hub_kernels
 from raftdiff.runtime.processes.peers import detect_lost_peers
+from raftdiff.stages.evaluate import evaluate
 from raftdiff.storage.run_status import is_finished
 from raftdiff.verdict.verdict import Verdict
 
-from .evaluate_any import evaluate_any_lora, load_any_lora
-from .evaluate_mix import collect_prompts, collect_rewards, compare_mixes, list_mixes
-from .evaluate_run import Sections, choose_run_report, evaluate_run, load_run
-from .evidence import REPORTS_FOLDER, choose_report_path
-from .loaded_lora import LoadedLora, compare_strengths
+from .evaluate_any import load_any_lora
+from .evaluate_run import LoadedRun, load_run
+from .evidence import REPORTS_FOLDER, can_keep, choose_report_path, choose_run_folder
+from .loaded_lora import EvaluationOptions, LoadedLora
 from .lora_source import (
     LoraSource,
     check_strengths,
@@ -40,10 +40,11 @@ from .lora_source import (
     get_host,
     is_lora_list,
     is_run,
-    name_sources,
+    list_mixes,
     open_lora,
     open_loras,
 )
+from .mix_goals import collect_prompts, collect_rewards
 from .progress import DisplayFactory, create_logging_display
 from .runs import RunLike
 from .saved_run import SavedRun, find_saved_run, open_run
@@ -79,6 +80,8 @@ class LoraEvaluation:
 
 
 @overload
+def evaluate_lora(lora: None, **options: Any) -> BaseEvaluation: ...
+@overload
 def evaluate_lora(lora: list[Any], **options: Any) -> MixComparison: ...
 @overload
 def evaluate_lora(lora: object, *, strength: Sequence[float], **options: Any) -> StrengthComparison: ...
@@ -111,7 +114,7 @@ def evaluate_lora(
     rewards: Mapping[str, Reward | Callable] | None = None,
     allow_code: bool = False,
     make_display: DisplayFactory = create_logging_display,
-) -> LoraEvaluation | StrengthComparison | MixComparison:
+) -> LoraEvaluation | StrengthComparison | MixComparison | BaseEvaluation:
     """Compare a LoRA with the model without it, on the same prompts and seeds, like `raftdiff evaluate`.
 
     With `reward`, it judges any LoRA. Without it, it repeats the final evaluation of a run or of
@@ -134,7 +137,8 @@ def evaluate_lora(
         lora: a run folder or its configuration, or the file or folder of a LoRA in the format of diffusers, kohya or
             peft. Or a diffusers pipeline with a LoRA loaded, or a pair of such a language model and its tokenizer.
             All its active LoRAs are then judged together, and it is left unchanged. Or a list of runs and files
-            to mix, which generate with the settings of the first run, on the held-out prompts of all.
+            to mix, which generate with the settings of the first run, on the held-out prompts of all. Or None, to
+            score `model` itself, for example to count its classes before anything is trained.
         reward: what to judge it by, in any form that `align` takes, or as `RewardConfig` objects with options.
         held_out_rewards: with `reward`, further rewards that must not fall.
         prompts: a list, a file, or a source such as `shapes:bare/24`. Take at least 12 for a clear verdict. Without
@@ -163,7 +167,7 @@ def evaluate_lora(
     Returns:
         The evaluations of both models, the verdict, and the path of the report. For a list of strengths, a
         `StrengthComparison` with the `results` at each, and the `recommended` one. For a list of LoRAs, a
-        `MixComparison`.
+        `MixComparison`. Without a LoRA, only the evaluations of the `base` model and the path of the report.
 
     Raises:
         ConfigError: an argument is invalid or missing, or the pipeline has no LoRA that can be turned off.
@@ -178,139 +182,105 @@ def evaluate_lora(
         >>> len(result.aligned[0].per_sample["clip"])
         4
     """
-    output = None if output is None else expand_path(output)
-    overrides: Sections = {
-        "evaluation": {
-            "seeds_per_prompt": seeds_per_prompt,
-            "max_final_seeds": seeds_per_prompt,
-            "guidance_scales": guidance_scales,
+    options = EvaluationOptions(
+        prompts=prompts,
+        overrides={
+            "evaluation": {
+                "seeds_per_prompt": seeds_per_prompt,
+                "max_final_seeds": seeds_per_prompt,
+                "guidance_scales": guidance_scales,
+            },
+            "sampling": {
+                "num_inference_steps": num_inference_steps,
+                "sizes": [] if height or width else None,
+                "max_new_tokens": max_new_tokens,
+            },
+            "model": {"height": height, "width": width, "quantization": quantization},
         },
-        "sampling": {
-            "num_inference_steps": num_inference_steps,
-            "sizes": [] if height or width else None,
-            "max_new_tokens": max_new_tokens,
-        },
-        "model": {"height": height, "width": width},
-    }
+        reward_objects=rewards or {},
+        use_trigger=use_trigger and lora is not None,
+        output=None if output is None else expand_path(output),
+        allow_code=allow_code,
+        make_display=make_display,
+    )
+    stack = ExitStack()
 
-    @contextmanager
-    def load_any(
-        sources: Sequence[LoraSource],
-        trained: Sequence[RewardConfig],
-        held_out: Sequence[RewardConfig],
-        reward_objects: Mapping[str, Reward],
-        prompts: PromptSource,
-        **evaluation: object,
-    ) -> Iterator[LoadedLora]:
-        host = get_host(sources)
-        if quantization and host.pipeline is not None:
-            raise ConfigError("quantization is for a model that raftdiff loads: remove it, or pass model=...")
-        values = _describe_generation(host, model, modality)
-        values["evaluation"] |= {"held_out_rewards": held_out, **evaluation}
-        if isinstance(prompts, str | Path) or all(isinstance(prompt, str) for prompt in prompts):
-            values["evaluation"]["prompts"] = serialize_source(prompts)
-        settings = {**values, "rewards": trained, "output": REPORTS_FOLDER}
-        config = validate_settings(RunConfig, settings, where="evaluate")
-        overrides["model"]["quantization"] = quantization
-        config = override_config(config, "evaluate", **overrides)
-        with (
-            make_display(config) as display,
-            load_any_lora(
-                sources,
-                config,
-                prompts,
-                reward_objects,
-                use_trigger=use_trigger,
-                output=output,
-                allow_code=allow_code,
-                display=display,
-            ) as loaded,
-        ):
-            yield loaded
+    def load_any(sources: Sequence[LoraSource], reward: object, held_out_rewards: Sequence[object]) -> LoadedLora:
+        config, completed = _configure(sources, options, reward, held_out_rewards, model=model, modality=modality)
+        return stack.enter_context(load_any_lora(sources, config, completed))
 
-    if is_lora_list(lora):
-        with open_loras(lora, round=round, model=model, pipeline=pipeline) as sources:
+    with stack:
+        if lora is None:
+            if not (model and reward and prompts) or pipeline is not None or held_out_rewards:
+                raise ConfigError("name a run or a LoRA, or give --model, --reward and --prompts to evaluate a model")
+            if round is not None or strength not in (None, 1) or not use_trigger:
+                raise ConfigError("--round, --strength and --no-trigger need a LoRA: name one, or remove them")
+            return _evaluate_base_model(load_any([LoraSource(file=None)], reward, ()))
+
+        if is_lora_list(lora):
+            sources = stack.enter_context(open_loras(lora, round=round, model=model, pipeline=pipeline))
             mixes = list_mixes(strength, len(sources))
-            given, given_held_out, reward_objects = _describe_rewards(reward or [], held_out_rewards)
-            goals, checks = collect_rewards(sources, given, given_held_out)
-            reward_objects |= {name: as_reward(value) for name, value in (rewards or {}).items()}
-            prompts = collect_prompts(sources) if prompts is None else prompts
-            # All mixes take the same seeds, and may trade one goal for another.
-            accepted = [goal.reported_name for goal in goals]
-            settings = {"max_final_seeds": 0, "other_prompts": [], "accepted_losses": accepted}
             arguments = [each.folder if isinstance(each, RunConfig) else each for each in lora]
             arguments += ["--model", model] if model else []
-            with load_any(sources, goals, checks, reward_objects, prompts, **settings) as loaded:
-                return compare_mixes(loaded, mixes, names=name_sources(sources), export_arguments=arguments)
+            return load_any(sources, reward or [], held_out_rewards).compare_mixes(mixes, arguments)
 
-    has_several_strengths = isinstance(strength, Iterable)
-    strengths = check_strengths(strength if isinstance(strength, Iterable) else [1 if strength is None else strength])
-    if reward is None:
-        run = _require_run(lora)
-        saved = find_saved_run(run, round)
-        if not _is_in_history(saved):
-            reward, held_out_rewards = _get_run_rewards(saved, held_out_rewards)
-    if reward is None:
-        if held_out_rewards or modality or quantization or not use_trigger:
-            raise ConfigError(
-                "a run is evaluated with its own rewards, model and triggers: to change these, add --reward (in "
-                "Python, reward=...)"
-            )
-        if has_several_strengths and not saved.config.trained_rewards:
-            raise ConfigError("this run has no reward to compare strengths by: add --reward (in Python, reward=...)")
-        if has_several_strengths:
-            report_path = choose_report_path(output, saved.config.name)
-        else:
-            report_path = choose_run_report(saved, output)
-        with (
-            open_run(run, round=round, model=model, pipeline=pipeline) as saved,
-            load_run(
-                saved,
-                strengths,
-                prompts,
-                overrides,
-                rewards,
-                report_path=report_path,
-                allow_code=allow_code,
-                make_display=make_display,
-            ) as loaded_run,
-        ):
-            if has_several_strengths:
-                return compare_strengths(loaded_run.lora, strengths)
-            result, note = evaluate_run(loaded_run, strengths[0])
-        return LoraEvaluation(
-            config=loaded_run.run.config,
-            round=result.pair.round,
-            base=result.pair.base,
-            aligned=result.pair.aligned,
-            verdict=result.verdict,
-            overlap_warning=loaded_run.run.overlap_warning,
-            report_path=report_path,
-            notes=(loaded_run.lora.strength_note, note),
+        is_sweep = isinstance(strength, Iterable)
+        strengths = check_strengths(
+            strength if isinstance(strength, Iterable) else [1 if strength is None else strength]
         )
-
-    if rewards:
-        raise ConfigError("rewards=... supplies those of a run, and reward=... replaces them: pass only one of them")
-    trained, held_out, reward_objects = _describe_rewards(reward, held_out_rewards)
-    with open_lora(lora, round=round, strengths=strengths, model=model, pipeline=pipeline) as source:
-        if prompts is None:
-            prompts = (source.run and source.run.config.evaluation.prompts) or collect_prompts([source])
-        with load_any([source], trained, held_out, reward_objects, prompts) as loaded:
-            if has_several_strengths:
-                return compare_strengths(loaded, strengths)
-            result = evaluate_any_lora(loaded, strengths[0])
+        if reward is None:
+            run = _require_run(lora)
+            saved = find_saved_run(run, round)
+            if not _is_in_history(saved):
+                reward, held_out_rewards = _get_run_rewards(saved, held_out_rewards)
+        if reward is None:
+            if held_out_rewards or modality or quantization or not use_trigger:
+                raise ConfigError(
+                    "a run is evaluated with its own rewards, model and triggers: to change these, add --reward (in "
+                    "Python, reward=...)"
+                )
+            report_path = _choose_run_report(saved.config, options.output, is_sweep=is_sweep)
+            saved = stack.enter_context(open_run(run, round=round, model=model, pipeline=pipeline))
+            loaded: LoadedLora = stack.enter_context(load_run(saved, strengths, options, report_path))
+        elif rewards:
+            raise ConfigError("rewards=... supplies those of a run, and reward=... replaces them: pass only one")
+        else:
+            source = open_lora(lora, round=round, strengths=strengths, model=model, pipeline=pipeline)
+            loaded = load_any([stack.enter_context(source)], reward, held_out_rewards)
+        if is_sweep:
+            return loaded.compare_strengths(strengths)
+        result, note = loaded.evaluate(strengths[0])
     return LoraEvaluation(
         config=loaded.evaluation.context.config,
-        round=None,
+        round=result.pair.round if isinstance(loaded, LoadedRun) else None,
         base=result.pair.base,
         aligned=result.pair.aligned,
         verdict=result.verdict,
+        overlap_warning=loaded.overlap_warning,
         report_path=loaded.report_path,
-        notes=(loaded.strength_note,),
+        notes=(loaded.strength_note, note),
     )
 
 
-# ------------------------------------------------------------------------------------------------ any LoRA
+def _evaluate_base_model(loaded: LoadedLora) -> BaseEvaluation:
+    final = loaded.evaluation
+    context = final.context
+    evaluations = evaluate(
+        final.policy, final.rewards, final.prompts, context.config, round=0, folder=final.folder, context=context
+    )
+    result = BaseEvaluation(config=context.config, base=evaluations.base, report_path=loaded.report_path)
+    if context.is_main:
+        write_base_report(result, final.folder)
+    return result
+
+
+def _choose_run_report(config: RunConfig, output: Path | None, *, is_sweep: bool) -> Path:
+    """Return the path of the report. That of one strength is among the evaluations of its run by default."""
+    if is_sweep and not config.trained_rewards:
+        raise ConfigError("this run has no reward to compare strengths by: add --reward (in Python, reward=...)")
+    if output is None and not is_sweep and can_keep(config.paths):
+        output = choose_run_folder(config.paths)
+    return choose_report_path(output, config.name)
 
 
 def _require_run(lora: object) -> RunLike:
@@ -370,7 +340,40 @@ def _describe_rewards(
     return settings[:num_trained], settings[num_trained:], objects
 
 
-def _describe_generation(source: LoraSource, model: str | Path | None, modality: Modality | None) -> Sections:
+def _configure(
+    sources: Sequence[LoraSource],
+    options: EvaluationOptions,
+    reward: object,
+    held_out_rewards: Sequence[object],
+    *,
+    model: str | Path | None,
+    modality: Modality | None,
+) -> tuple[RunConfig, EvaluationOptions]:
+    """Return the settings that any LoRA or a mix is judged with, and the options with its prompts and rewards."""
+    host = get_host(sources)
+    if options.overrides["model"]["quantization"] and host.pipeline is not None:
+        raise ConfigError("quantization is for a model that raftdiff loads: remove it, or pass model=...")
+    values = _describe_generation(host, model, modality)
+    trained, held_out, objects = _describe_rewards(reward, held_out_rewards)
+    prompts = options.prompts
+    if len(sources) > 1:  # all mixes take the same seeds, and may trade one goal for another
+        trained, held_out = collect_rewards(sources, trained, held_out)
+        values["evaluation"] |= {"max_final_seeds": 0, "accepted_losses": [goal.reported_name for goal in trained]}
+    elif prompts is None and host.run:
+        prompts = host.run.config.evaluation.prompts or None
+    if len(sources) > 1 or host.is_base_model:
+        values["evaluation"]["other_prompts"] = []
+    if prompts is None:
+        prompts = collect_prompts(sources)
+    if isinstance(prompts, str | Path) or all(isinstance(prompt, str) for prompt in prompts):
+        values["evaluation"]["prompts"] = serialize_source(prompts)
+    values["evaluation"]["held_out_rewards"] = held_out
+    config = validate_settings(RunConfig, {**values, "rewards": trained, "output": REPORTS_FOLDER}, where="evaluate")
+    completed = replace(options, prompts=prompts, reward_objects={**objects, **options.reward_objects})
+    return override_config(config, "evaluate", **options.overrides), completed
+
+
+def _describe_generation(source: LoraSource, model: str | Path | None, modality: Modality | None) -> dict[str, Any]:
     """Return the settings that a LoRA generates with: those of its run, or else the defaults."""
     if source.run:
         names: dict[str, Any] = {

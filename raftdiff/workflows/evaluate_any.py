@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from itertools import chain, compress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -14,32 +14,22 @@ import torch
 from raftdiff.assembly.build import build_sampler, load_model
 from raftdiff.assembly.checks import check_rewards
 from raftdiff.assembly.devices import build_accelerator, resolve_device, resolve_dtypes
-from raftdiff.assembly.prompt_check import load_prompt_check
+from raftdiff.assembly.prompt_check import PromptCheck, load_prompt_check
 from raftdiff.assembly.prompts import add_triggers, build_other_prompts, load_model_prompts
-from raftdiff.assembly.rewards import build_reward, trains_on_shares
-from raftdiff.assembly.triggers import (
-    combine_triggers,
-    describe_triggers,
-    read_base_triggers,
-    read_lora_triggers,
-    warn_if_trigger_is_unstated,
-)
+from raftdiff.assembly.rewards import as_reward, build_reward, trains_on_shares
+from raftdiff.assembly.triggers import describe_triggers
 from raftdiff.config.overrides import override_config
 from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import Reward, WeightedReward
-from raftdiff.core.types import FinalPart, PairedEvaluation, Prompt
-from raftdiff.data.prompts import PromptSource
+from raftdiff.core.types import Prompt
 from raftdiff.loop.evaluation.final_evaluation import FinalEvaluation
-from raftdiff.loop.evaluation.many_seeds import draw_many_seeds
 from raftdiff.loop.evaluation.references import set_reward_baselines
-from raftdiff.loop.evaluation_size import count_many_seed_images
 from raftdiff.loop.folder.fingerprints import is_evaluated_on
 from raftdiff.loop.trial import check_rewards_score_alone
 from raftdiff.reporting.cautions import add_cautions, describe_unread_prompts
 from raftdiff.reporting.run_record import read_run_record
-from raftdiff.reporting.strengths import StrengthResult
 from raftdiff.reward_models.requirements import (
     check_any_prompt_has_reward,
     check_each_prompt_has_reward,
@@ -53,10 +43,11 @@ from raftdiff.runtime.processes.shared_folders import shared_temporary_directory
 from raftdiff.stages.context import Context, Display
 from raftdiff.verdict.history import History
 from raftdiff.verdict.verdict import Verdict, judge_model
+from raftdiff.verdict.wording import join_names
 
 from .evidence import choose_report_path
-from .loaded_lora import LoadedLora
-from .lora_source import LoraSource, describe_strengths, get_host, name_mix
+from .loaded_lora import EvaluationOptions, Final, LoadedLora
+from .lora_source import LoraSource, describe_strengths, get_host, name_mix, name_sources, read_triggers
 
 if TYPE_CHECKING:
     from raftdiff.pipelines.adapted_sampler import LoraSampler
@@ -65,28 +56,21 @@ ADAPTER_NAME = "evaluated"
 
 
 @contextmanager
-def load_any_lora(
-    loras: Sequence[LoraSource],
-    config: RunConfig,
-    prompts: PromptSource,
-    reward_objects: Mapping[str, Reward],
-    *,
-    use_trigger: bool,
-    output: Path | None,
-    allow_code: bool,
-    display: Display,
-) -> Iterator[LoadedLora]:
-    """Context manager that loads a LoRA or those of a mix, the model and the rewards. See `evaluate_lora`."""
+def load_any_lora(loras: Sequence[LoraSource], config: RunConfig, options: EvaluationOptions) -> Iterator[LoadedLora]:
+    """Context manager that loads a LoRA or those of a mix, the model and the rewards. `options` must have prompts."""
+    assert options.prompts is not None
     lora = get_host(loras)
+    reward_objects = {name: as_reward(value) for name, value in options.reward_objects.items()}
+    allow_code = options.allow_code
     files = [each.weights_file for each in loras if each.file]  # before the model is loaded
     check_rewards(config, reward_objects, needs_gradients=False, allow_code=allow_code)
-    held_out = load_model_prompts(prompts, config.model, lora.pipeline)
+    held_out = load_model_prompts(options.prompts, config.model, lora.pipeline)
     other_prompts = build_other_prompts(config, held_out, lora.pipeline)
-    if use_trigger and (triggers := _read_triggers(loras, config)):
+    triggers = read_triggers(loras, config.model) if options.use_trigger else []
+    if triggers:
         config = override_config(config, adapter={"triggers": triggers})
         held_out = add_triggers(held_out, triggers)
-        display.log(describe_triggers(triggers))
-    report_path = choose_report_path(output, name_mix(loras))
+    report_path = choose_report_path(options.output, name_mix(loras))
 
     accelerator = build_accelerator(config)
     device = resolve_device(config, accelerator, lora.pipeline)
@@ -95,22 +79,25 @@ def load_any_lora(
     )
     counts_shares = trains_on_shares(config, reward_objects, allow_code=allow_code)
     config = fill_rounds(config, counts_shares=counts_shares, num_held_out=len(held_out))
-    rewards = load_rewards(config, held_out, reward_objects, device=str(device), allow_code=allow_code, display=display)
 
-    trained, judges = rewards[: len(config.rewards)], rewards[len(config.rewards) :]
     checks = CheckLog()
-    with (
-        _load_policy(lora, files, config, str(device)) as (policy, set_strengths),
-        shared_temporary_directory(accelerator, Path(config.output)) as scratch,
-        handle_stop_signals() as stop,
-        checks.activate(strict=config.strict_checks),
-    ):
-        prompt_check = load_prompt_check(config, held_out, lora.pipeline, trained, judges, display, device)
+    with ExitStack() as stack:
+        display = stack.enter_context(options.make_display(config))
+        if triggers:
+            display.log(describe_triggers(triggers))
+        rewards = _load_rewards(config, held_out, reward_objects, str(device), display, allow_code=allow_code)
+        trained, judges = rewards[: len(config.rewards)], rewards[len(config.rewards) :]
+        policy, set_strengths = stack.enter_context(_load_policy(lora, files, config, str(device)))
+        folder = Path(stack.enter_context(shared_temporary_directory(accelerator, Path(config.output))))
+        stop = stack.enter_context(handle_stop_signals())
+        stack.enter_context(checks.activate(strict=config.strict_checks))
+        prompt_check = PromptCheck([])
+        if not lora.is_base_model:
+            prompt_check = load_prompt_check(config, held_out, lora.pipeline, trained, judges, display, device)
         policy.sampler.check_prompts([*held_out, *other_prompts])
         display.advance()
         batcher = make_probe_batcher(config, accelerator)
         context = Context(config=config, accelerator=accelerator, batcher=batcher, display=display, stop=stop)
-        folder = Path(scratch)
         set_reward_baselines([weighted.reward for weighted in rewards], policy, held_out, context, folder)
         _try_rewards(policy, rewards, held_out[0])
         display.on_forecast(0.0, 0.0, is_final=True)
@@ -133,7 +120,7 @@ def load_any_lora(
             (record.overlap_warning for record in records if record and record.overlap_warning), None
         )
 
-        def judge(final: Mapping[FinalPart, PairedEvaluation]) -> Verdict:
+        def judge(final: Final) -> Verdict:
             verdict = judge_model(History.from_pair(config, final["held-out"]), final)
             unread_warning = describe_unread_prompts([*rewards, *prompt_check.rewards], held_out)
             return add_cautions(
@@ -146,7 +133,7 @@ def load_any_lora(
 
         yield LoadedLora(
             name=name_mix(loras),
-            subject=lora.describe(),
+            subject=join_names(name_sources(loras)) if len(loras) > 1 else lora.describe(),
             strength_note=describe_strengths(loras),
             parts=[each.identify() for each in loras if each.file],
             runs=[each.run.config.paths for each in loras if each.run],
@@ -155,32 +142,18 @@ def load_any_lora(
             set_strengths=set_strengths,
             judge=judge,
             report_path=report_path,
+            overlap_warning=overlap_warning,
         )
 
 
-def evaluate_any_lora(lora: LoadedLora, strength: float) -> StrengthResult:
-    """Give a LoRA the final evaluation of a run, and save it with a report."""
-    evaluation = lora.evaluation
-    context = evaluation.context
-    lora.prepare_folder()
-    lora.set_strengths([strength])
-    final = dict(evaluation.take_remaining_looks({}))
-    if count_many_seed_images(context.config, len(evaluation.prompts)):
-        draw_many_seeds(evaluation.policy, evaluation.prompts[0], final["held-out"], context, evaluation.folder)
-    result = StrengthResult(final=final, verdict=lora.judge(final))
-    if context.is_main:
-        lora.save_one(evaluation, strength, result)
-    return result
-
-
-def load_rewards(
+def _load_rewards(
     config: RunConfig,
     prompts: Sequence[Prompt],
     reward_objects: Mapping[str, Reward],
-    *,
     device: str,
-    allow_code: bool,
     display: Display,
+    *,
+    allow_code: bool,
 ) -> list[WeightedReward]:
     """Build the rewards and the held-out ones, and check that they fit the prompts."""
     reward_configs = [*config.rewards, *config.evaluation.held_out_rewards]
@@ -190,24 +163,13 @@ def load_rewards(
     for reward in reward_configs:
         rewards.append(build_reward(reward, device=device, allow_code=allow_code, **options))
         display.advance()
-    _check_coverage(rewards, prompts, display)
-    return rewards
-
-
-def _read_triggers(loras: Sequence[LoraSource], config: RunConfig) -> list[str]:
-    files = [lora.file for lora in loras if lora.file]
-    for file in files:
-        warn_if_trigger_is_unstated(file)
-    return combine_triggers([*map(read_lora_triggers, files), read_base_triggers(config.model)])
-
-
-def _check_coverage(rewards: Sequence[WeightedReward], prompts: Sequence[Prompt], display: Display) -> None:
     requirements = {weighted.reward.name: weighted.reward.requirement for weighted in rewards}
     for name, requirement in requirements.items():
         check_any_prompt_has_reward({name: requirement}, prompts, "prompts")
     check_each_prompt_has_reward(requirements, prompts, "prompts")
     for line in describe_coverage(requirements, prompts, "prompts"):
         display.log(line)
+    return rewards
 
 
 def _try_rewards(policy: LoraSampler, rewards: Sequence[WeightedReward], prompt: Prompt) -> None:
@@ -238,7 +200,8 @@ def _load_policy(
     parts = []
     updates = {}
     if not files:
-        check_has_separate_lora(pipeline)
+        if not lora.is_base_model:
+            check_has_separate_lora(pipeline)
         adapted = [module for module in list_modules(pipeline) if list_adapters(module)]
     elif any(list_adapters(module) for module in list_modules(pipeline)):
         raise ConfigError(

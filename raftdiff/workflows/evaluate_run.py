@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -15,9 +15,8 @@ from raftdiff.config.overrides import GENERATION_SETTINGS, override_config, read
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.layout import RunPaths
-from raftdiff.core.reward import Reward
-from raftdiff.core.types import FinalPart, PairedEvaluation, RoundReport
-from raftdiff.data.prompts import PromptSource, serialize_source
+from raftdiff.core.types import RoundReport
+from raftdiff.data.prompts import serialize_source
 from raftdiff.loop.evaluation.final_evaluation import open_final_evaluation, repeat_final_evaluation
 from raftdiff.loop.evaluation.references import restore_baseline
 from raftdiff.loop.folder.checkpointing import load_export_adapter
@@ -41,30 +40,24 @@ from raftdiff.verdict.history import History
 from raftdiff.verdict.repetition import combine_evaluations, has_more_samples
 from raftdiff.verdict.verdict import Verdict, collect_evidence, compute_run_verdict, judge_model, list_standing_reports
 
-from .evidence import can_keep, choose_report_path, choose_run_folder, identify_round
-from .loaded_lora import LoadedLora
-from .progress import DisplayFactory
+from .evidence import can_keep, identify_round
+from .loaded_lora import EvaluationOptions, Final, LoadedLora
 from .report import update_report
 from .saved_run import SavedRun, describe_base_strength
 
 if TYPE_CHECKING:
     from raftdiff.pipelines.policy import PipelinePolicy
 
-Sections = dict[str, dict[str, Any]]
-"""Settings by section and name."""
-Final = Mapping[FinalPart, PairedEvaluation]
-
 IS_VERDICT = "This is now the verdict of the run. Its report and its model card have these figures."
 HAS_LARGER_EVALUATION = "The run keeps its own verdict, which rests on more samples."
 
 
 @dataclass(frozen=True, kw_only=True)
-class LoadedRun:
+class LoadedRun(LoadedLora):
     """A run that is built for its evaluation."""
 
     saved: SavedRun
     run: Run
-    lora: LoadedLora
     reports: Sequence[RoundReport]
     """Those that have chosen the round to evaluate."""
     has_own_prompts: bool
@@ -73,20 +66,55 @@ class LoadedRun:
     is_as_trained: bool
     """Whether the model, the prompts, the rewards and the sampling are the run's."""
 
+    def evaluate(self, strength: float) -> tuple[StrengthResult, str]:
+        """Take the seeds of the run's final evaluation. With more of them, the result becomes its verdict."""
+        config = self.saved.config
+        history = History.from_reports(config, self.reports)
+        earlier = collect_evidence(config, self.reports)
+        exported = earlier["held-out"]
+        # A LoRA that is exported at a lower strength has its verdict from the seeds of the confirmation.
+        evaluation = replace(self.evaluation, is_confirmation=self.is_export and exported.strength != 1)
+        self.set_strengths([strength])
+        num_candidates = max(1, len(history.rounds)) if self.has_own_prompts else 1
+        final = repeat_final_evaluation(self.run, evaluation, num_candidates)
+        if strength != 1:
+            final["held-out"] = replace(final["held-out"], strength=strength)
+        elif self.is_export:  # the verdict says how the run has chosen the strength of its file
+            final["held-out"] = replace(
+                final["held-out"],
+                strength=exported.strength,
+                tried_strengths=exported.tried_strengths,
+                full_strength_harm=exported.full_strength_harm,
+            )
+
+        note = ""
+        is_repetition = self.is_export and self.is_as_trained and is_finished(config.folder) and can_keep(config.paths)
+        if is_repetition and has_more_samples(final["held-out"], exported):
+            was_healthy = compute_run_verdict(config, self.reports).kind == "healthy"
+            final = combine_evaluations(earlier, final, was_healthy=was_healthy)
+            if evaluation.context.is_main and _replace_final_evaluation(config.paths, self.reports, final):
+                note = IS_VERDICT
+        elif is_repetition and has_more_samples(exported, final["held-out"]):
+            note = HAS_LARGER_EVALUATION
+        elif is_repetition:  # it has the samples of the run's verdict
+            final["held-out"] = replace(
+                final["held-out"], num_tests=exported.num_tests, replaced_seeds=exported.replaced_seeds
+            )
+
+        verdict = self.judge(final)
+        if self.has_own_prompts:
+            final["held-out"] = correct_for_choice(history, final["held-out"])
+        result = StrengthResult(final=final, verdict=verdict)
+        self._save_one(evaluation, strength, result)
+        return result, note
+
 
 @contextmanager
 def load_run(
-    saved: SavedRun,
-    strengths: Sequence[float],
-    prompts: PromptSource | None,
-    overrides: Sections,
-    rewards: Mapping[str, Reward | Callable] | None,
-    *,
-    report_path: Path,
-    allow_code: bool,
-    make_display: DisplayFactory,
+    saved: SavedRun, strengths: Sequence[float], options: EvaluationOptions, report_path: Path
 ) -> Iterator[LoadedRun]:
-    """Context manager that builds a run with its LoRA. See `evaluate_lora` for the arguments."""
+    """Context manager that builds a run with its LoRA."""
+    prompts, overrides = options.prompts, options.overrides
     round = saved.find_round()
     paths = saved.config.paths
     lora = _find_lora(saved, round)
@@ -122,9 +150,14 @@ def load_run(
             matches=MatchStore(paths.folder) if is_as_voted else None,
         )
 
-    with make_display(config) as display:
+    with options.make_display(config) as display:
         run = build(
-            config, pipeline=saved.pipeline, rewards=rewards, allow_code=allow_code, trains=False, display=display
+            config,
+            pipeline=saved.pipeline,
+            rewards=options.reward_objects,
+            allow_code=options.allow_code,
+            trains=False,
+            display=display,
         )
         run.checks.extend(record.checks if record else ())
         if prompts is not None:
@@ -134,7 +167,7 @@ def load_run(
         set_strengths = _prepare_adapter(saved, run, round, lora, strengths)
         is_on_held_out = is_evaluated_on(paths.folder, run.held_out)
         with open_final_evaluation(run, round) as final_evaluation:
-            loaded = LoadedLora(
+            yield LoadedRun(
                 name=config.name,
                 subject=f"round {round}",
                 strength_note=describe_base_strength(lora) if lora else "",
@@ -145,70 +178,14 @@ def load_run(
                 set_strengths=set_strengths,
                 judge=judge,
                 report_path=report_path,
-            )
-            yield LoadedRun(
+                overlap_warning=run.overlap_warning,
                 saved=saved,
                 run=run,
-                lora=loaded,
                 reports=reports,
                 has_own_prompts=prompts is None,
                 is_export=is_export,
                 is_as_trained=is_as_voted and is_on_held_out and _has_stored_settings(saved.config),
             )
-
-
-def choose_run_report(saved: SavedRun, output: Path | None) -> Path:
-    """Return the path for the report of a run at one strength: in `output`, or else among its evaluations."""
-    paths = saved.config.paths
-    if output is None and can_keep(paths):
-        output = choose_run_folder(paths)
-    return choose_report_path(output, saved.config.name)
-
-
-def evaluate_run(loaded: LoadedRun, strength: float) -> tuple[StrengthResult, str]:
-    """Evaluate a run at one strength, and save that. Returns the result, and what it means for the run's verdict."""
-    lora = loaded.lora
-    config = loaded.saved.config
-    history = History.from_reports(config, loaded.reports)
-    earlier = collect_evidence(config, loaded.reports)
-    exported = earlier["held-out"]
-    # A LoRA that is exported at a lower strength has its verdict from the seeds of the confirmation.
-    evaluation = replace(lora.evaluation, is_confirmation=loaded.is_export and exported.strength != 1)
-    lora.prepare_folder()
-    lora.set_strengths([strength])
-    num_candidates = max(1, len(history.rounds)) if loaded.has_own_prompts else 1
-    final = repeat_final_evaluation(loaded.run, evaluation, num_candidates)
-    if strength != 1:
-        final["held-out"] = replace(final["held-out"], strength=strength)
-    elif loaded.is_export:  # the verdict says how the run has chosen the strength of its file
-        final["held-out"] = replace(
-            final["held-out"],
-            strength=exported.strength,
-            tried_strengths=exported.tried_strengths,
-            full_strength_harm=exported.full_strength_harm,
-        )
-
-    note = ""
-    is_repetition = loaded.is_export and loaded.is_as_trained and is_finished(config.folder) and can_keep(config.paths)
-    if is_repetition and has_more_samples(final["held-out"], exported):
-        was_healthy = compute_run_verdict(config, loaded.reports).kind == "healthy"
-        final = combine_evaluations(earlier, final, was_healthy=was_healthy)
-        if evaluation.context.is_main and _replace_final_evaluation(config.paths, loaded.reports, final):
-            note = IS_VERDICT
-    elif is_repetition and has_more_samples(exported, final["held-out"]):
-        note = HAS_LARGER_EVALUATION
-    elif is_repetition:  # it has the samples of the run's verdict
-        final["held-out"] = replace(
-            final["held-out"], num_tests=exported.num_tests, replaced_seeds=exported.replaced_seeds
-        )
-
-    verdict = lora.judge(final)
-    if loaded.has_own_prompts:
-        final["held-out"] = correct_for_choice(history, final["held-out"])
-    result = StrengthResult(final=final, verdict=verdict)
-    if evaluation.context.is_main:
-        lora.save_one(evaluation, strength, result)
-    return result, note
 
 
 def _replace_final_evaluation(paths: RunPaths, reports: Sequence[RoundReport], final: Final) -> bool:

@@ -44,11 +44,6 @@ class Findings(NamedTuple):
     pictures: Pictures = Pictures()
 
 
-def identify_file(file: Path, name: str) -> Part:
-    """Identify the weights in a file of any origin."""
-    return Part(sha256(file), 1.0, name)
-
-
 def identify_round(config: RunConfig, lora: Path) -> Part:
     """Identify the weights in the folder `lora` of a run, or in that of a round."""
     meta = read_meta(lora)

@@ -26,10 +26,11 @@ from raftdiff.core.errors import ConfigError, ExportMismatchError, StorageError,
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.policy import LoraFormat
 from raftdiff.core.types import JsonObject
-from raftdiff.loop.folder.migration import has_private_entries
+from raftdiff.loop.folder.migration import has_private_entries, read_lora_meta
 from raftdiff.pipelines.lora.files import build_header, read_header
 from raftdiff.reporting.model_card import (
     MODEL_CARD_FILE,
+    PREVIEW_FILE,
     format_mismatch_warning,
     format_skipped_layers,
     format_unverified_warning,
@@ -46,11 +47,10 @@ from raftdiff.storage.files import write_file
 from raftdiff.storage.manifests import MANIFEST, is_intact, publish_folder, read_meta
 from raftdiff.storage.safetensors_files import publish_safetensors, sort_header, write_safetensors
 
-from .export_source import ExportSource, MixExport, RunExport, open_export_source
+from .export_source import BASE_ENTRIES, VERIFICATION_KEYS, ExportSource, MixExport, RunExport, open_export_source
 from .lora_source import check_mix, check_sources, check_strengths, find_source
 from .runs import RunLike
 from .saved_run import SavedRun, find_saved_run, open_run
-from .scaled_lora import can_scale_without_model, copy_scaled
 
 if TYPE_CHECKING:
     from raftdiff.pipelines.policy import PipelinePolicy
@@ -59,6 +59,7 @@ logger = logging.getLogger(__name__)
 
 MAX_SHARD_SIZE = "50GB"  # ComfyUI reads no shards, and diffusers' default of 10 GB would split SDXL's UNet in fp32
 MODULAR_INDEX = "modular_model_index.json"
+CONFIG_ENTRY = "lora_adapter_metadata"  # diffusers' name, whose import would take longer than a scaled copy
 
 
 class _ExportOptions(BaseConfig):
@@ -132,17 +133,28 @@ def is_scaled_copy(
     is_same_format = format == "diffusers" and dtype == "fp32" and model is None
     if strength == 1 or not is_same_format:
         return False
-    return can_scale_without_model(find_saved_run(run, round))
+    saved = find_saved_run(run, round)
+    # Multiplying B is not enough for a DoRA, and a file that is not verified gets another try.
+    return saved.config.adapter.method == "lora" and read_lora_meta(saved.find_lora()).keys().isdisjoint(
+        VERIFICATION_KEYS
+    )
 
 
 def _write_scaled_copy(export: RunExport, target: Path) -> None:
+    """Copy the files of a LoRA with B and its bias scaled, and with a new header and model card."""
     _check_output_folder(target)
     meta = export.build_meta()
     with publish_folder(target, meta=meta) as staging:
-        copy_scaled(export.lora, staging, export.strength, export.build_provenance())
+        for file in export.lora.iterdir():
+            if file.suffix == ".safetensors":
+                state = load_file(file)
+                state |= {key: export.strength * value for key, value in state.items() if ".lora_B." in key}
+                kept = {key: value for key, value in read_header(file).items() if key in (*BASE_ENTRIES, CONFIG_ENTRY)}
+                write_safetensors(staging / file.name, state, kept | build_header(export.build_provenance()))
+                sort_header(staging / file.name)
+            elif file.is_file() and file.name not in (MANIFEST, MODEL_CARD_FILE, PREVIEW_FILE):
+                shutil.copyfile(file, staging / file.name)
         hide_model_sources(staging)
-        for file in staging.glob("*.safetensors"):
-            sort_header(file)
         export.write_card(staging, meta)
 
 
@@ -207,10 +219,10 @@ def _write_kohya_file(source: ExportSource, target: Path, dtype: Dtype) -> None:
         raise ConfigError(f"output {target}: kohya is a single file; give a name that ends in .safetensors")
     config = source.saved.config
     paths = RunPaths(target.resolve().parent)
-    is_own_lora = source.strength == 1 and [file.resolve() for file in source.list_files()] == [paths.lora]
+    is_own_lora = source.strength == 1 and [file.resolve() for file in source.files] == [paths.lora]
     if paths.has_run and target.resolve() == paths.comfyui_lora and not is_own_lora:
         raise ConfigError(f"output {target} is the file of the run's own LoRA; give another name")
-    if any(target.resolve() == file.resolve() for file in source.list_files()):
+    if any(target.resolve() == file.resolve() for file in source.files):
         raise ConfigError(f"output {target} is one of the LoRAs to mix; give another name")
     policy = _load_policy(source)
     metadata = source.build_provenance() | source.build_modelspec()
@@ -227,7 +239,7 @@ def _write_kohya_file(source: ExportSource, target: Path, dtype: Dtype) -> None:
             "%s is a DoRA for ComfyUI, and other programs apply its magnitudes differently: use %s in diffusers, "
             "and --merged elsewhere",
             target,
-            *source.list_files(),
+            *source.files,
         )
 
 

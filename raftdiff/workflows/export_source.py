@@ -21,12 +21,11 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import JsonObject
 from raftdiff.loop.folder.migration import read_lora_meta
 from raftdiff.reporting.model_card import (
-    MixedPart,
     OtherWeights,
     build_modelspec,
     build_provenance,
-    format_mix_card,
     format_model_card,
+    render_card,
     save_card,
 )
 from raftdiff.reporting.purpose import describe_purpose
@@ -51,9 +50,10 @@ from .lora_source import (
 )
 from .runs import RunLike, resolve_run_config
 from .saved_run import SavedRun, open_run
-from .scaled_lora import BASE_ENTRIES, VERIFICATION_KEYS
 
 MIXES_FOLDER = Path("runs/mixes")
+BASE_ENTRIES = ("raftdiff.base_fingerprint", "raftdiff.base_dtype")  # of a header; they need the model's weights
+VERIFICATION_KEYS = ("mismatch", "unverified")  # of a manifest. A verified LoRA has neither
 
 ExportKind = Literal["diffusers", "kohya", "merged"]
 
@@ -65,6 +65,8 @@ class ExportSource(ABC):
     """Loads their model."""
     strength: float
     """The factor on the result of `find_weights`."""
+    files: list[Path]
+    """The files or folders that the weights come from."""
 
     @abstractmethod
     def find_weights(self, pipeline: Any) -> Path:
@@ -86,10 +88,6 @@ class ExportSource(ABC):
     def find_findings(self) -> Findings:
         """Find what has been measured of these weights."""
 
-    @abstractmethod
-    def list_files(self) -> list[Path]:
-        """List the files or folders that the weights come from."""
-
     def build_provenance(self) -> dict[str, str]:
         """Return the header entries of all formats."""
         return build_provenance(self.saved.config)
@@ -100,7 +98,7 @@ class ExportSource(ABC):
 
     def read_base_entries(self) -> dict[str, str]:
         """Read the header entries that identify the base model, for an export that does not load it."""
-        headers = [read_lora_header(file) for file in self.list_files()]
+        headers = [read_lora_header(file) for file in self.files]
         return {key: header[key] for header in reversed(headers) for key in BASE_ENTRIES if key in header}
 
     def read_weights(self, pipeline: Any) -> dict[str, torch.Tensor]:
@@ -123,14 +121,11 @@ class RunExport(ExportSource):
         self.saved = saved
         self.strength = strength
         self.lora = saved.find_lora()
+        self.files = [self.lora]
 
     def find_weights(self, pipeline: Any) -> Path:
         """Return the folder of the LoRA."""
         return self.lora
-
-    def list_files(self) -> list[Path]:
-        """List the folder of the LoRA."""
-        return [self.lora]
 
     def name_target(self, kind: ExportKind, dtype: str) -> Path:
         """Return a path in the run folder that tells the round and the strength."""
@@ -191,15 +186,12 @@ class MixExport(ExportSource):
         self.mix = mix
         self.scratch = scratch
         self.used = [(source, strength) for source, strength in zip(sources, mix, strict=True) if strength]
+        self.files = [source.weights_file for source, _ in self.used]
         triggers = combine_triggers(read_lora_triggers(each.weights_file) for each, value in self.used if value > 0)
         plain = {"method": "lora", "text_encoders": False, "drop_frozen_encoders": False, "triggers": triggers}
         adapter = saved.config.adapter.model_copy(update=plain)
         self.saved = replace(saved, config=saved.config.model_copy(update={"adapter": adapter}))
         self.name = f"{name_mix(sources)}-{'-'.join(format_mix(mix).split())}"
-
-    def list_files(self) -> list[Path]:
-        """List the files of the LoRAs whose strength is not 0."""
-        return [source.weights_file for source, _ in self.used]
 
     def find_weights(self, pipeline: Any) -> Path:
         """Write the sum of the LoRAs, with the first chat template among them."""
@@ -207,10 +199,9 @@ class MixExport(ExportSource):
         from raftdiff.pipelines.lora.mixing import mix_loras
         from raftdiff.pipelines.lora.read import read_lora
 
-        files = self.list_files()
-        mixed = mix_loras([read_lora(file, pipeline) for file in files], [strength for _, strength in self.used])
+        mixed = mix_loras([read_lora(file, pipeline) for file in self.files], [strength for _, strength in self.used])
         write_safetensors(self.scratch / "mix.safetensors", mixed, {})
-        if template := next(filter(None, map(read_chat_template, files)), None):
+        if template := next(filter(None, map(read_chat_template, self.files)), None):
             (self.scratch / CHAT_TEMPLATE_FILE).write_text(template, encoding="utf-8")
         return self.scratch
 
@@ -246,16 +237,17 @@ class MixExport(ExportSource):
         """Write a card that names each LoRA."""
         evidence, pictures = self.find_findings()
         named = zip(name_sources(self.sources), self.sources, self.mix, strict=True)
-        parts = [MixedPart(name, strength, _describe_part(source)) for name, source, strength in named if strength]
+        parts = [(name, strength, _describe_part(source)) for name, source, strength in named if strength]
         arguments: list[object] = []
         for source in self.sources:
             arguments += _name_publicly(source.run) if source.run else [source.weights_file.name]
         if not any(source.run for source in self.sources):
             arguments += ["--model", get_public_name(self.saved.config.model.path), "--reward", "NAME"]
             arguments += ["--prompts", "FILE"]
-        card = format_mix_card(
+        card = render_card(
+            "mix_card.md.jinja",
             self.saved.config,
-            parts,
+            parts=parts,
             title=name_mix(self.sources),
             evidence=evidence,
             command=format_command("raftdiff", "evaluate", *arguments, "--strength", *format_mix(self.mix).split()),

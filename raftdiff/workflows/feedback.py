@@ -10,14 +10,17 @@ import math
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import combinations
 from pathlib import Path
 
+import numpy as np
 from scipy.stats import binomtest
 
 from raftdiff.assembly.devices import get_default_device
-from raftdiff.core.errors import ConfigError, ScoringError
+from raftdiff.core.errors import ConfigError, DataError, ScoringError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Json, Sample
+from raftdiff.functional.seeds import derive_sample_seed
 from raftdiff.principles import Principle, load_principles
 from raftdiff.reward_models.judges.judge import Judge, PairJudgment, Usage, build_judge
 from raftdiff.runtime.devices.torch_state import default_torch_state
@@ -25,6 +28,8 @@ from raftdiff.runtime.network.hub_kernels import block_hub_kernels
 from raftdiff.storage.file_errors import check_writable
 from raftdiff.storage.lock import RunLock
 from raftdiff.storage.sample_shards import read_tensors
+from raftdiff.storage.samples import SampleStore
+from raftdiff.verdict.diversity import group_by_prompt
 
 from .feedback_store import FeedbackStore, Pair
 from .progress import ProgressCallback
@@ -119,7 +124,7 @@ def label_run(
     run_folder = resolve_run_folder(run)
     loaded_principles = _resolve_principles(principles)
     store = FeedbackStore(run_folder, name)
-    pairs = store.choose_pairs(per_prompt=pairs_per_prompt, rounds=rounds, seed=seed)
+    pairs = choose_pairs(SampleStore(run_folder), per_prompt=pairs_per_prompt, rounds=rounds, seed=seed)
     _check_modality(pairs[0][0], loaded_principles)
     check_writable(folders=[RunPaths(run_folder).feedback])
 
@@ -137,6 +142,26 @@ def label_run(
             if judge.usage is not None:
                 store.append_usage(judge.usage)
     return LabelSummary(folder=store.folder, counts=counts, usage=judge.usage)
+
+
+def choose_pairs(
+    store: SampleStore, *, per_prompt: int, rounds: Sequence[int] | None = None, seed: int = 0
+) -> list[Pair]:
+    """Choose random pairs of valid samples with the same prompt and round. A larger `per_prompt` gives a superset.
+
+    Raises:
+        DataError: no prompt has two samples.
+    """
+    chosen: list[Pair] = []
+    for round in store.rounds() if rounds is None else rounds:
+        valid = [sample for sample in store.list_samples(round) if sample.invalid_reason is None]
+        for prompt_id, samples in group_by_prompt(valid).items():
+            pairs = list(combinations(samples, 2))
+            rng = np.random.default_rng(derive_sample_seed(seed, round, prompt_id, 0))
+            chosen.extend(pairs[index] for index in rng.permutation(len(pairs))[:per_prompt])
+    if not chosen:
+        raise DataError(f"{store.paths.samples} has no prompt with two samples; `raftdiff train` generates them")
+    return chosen
 
 
 def _resolve_principles(sources: str | Path | Sequence[str | Path | Principle]) -> list[Principle]:

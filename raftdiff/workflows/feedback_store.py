@@ -3,7 +3,6 @@
 feedback/NAME/metadata.json                the judge, its options, and the principles
 feedback/NAME/<principle>-00000.parquet    the labels
 feedback/NAME/usage.jsonl                  tokens and cost, if the judge counts them
-feedback/NAME/scores-<principle>.json      what the preference model of a principle gives the held-out samples
 """
 
 from __future__ import annotations
@@ -12,15 +11,12 @@ import json
 import logging
 import os
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import asdict
 from datetime import datetime
-from itertools import combinations
 from pathlib import Path
 
-import numpy as np
 import pyarrow as pa
-from pydantic import BaseModel, TypeAdapter
+from pydantic import BaseModel
 
 from raftdiff.config.schema import check_folder_name
 from raftdiff.core.commands import format_command
@@ -28,15 +24,11 @@ from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Json, Sample
 from raftdiff.functional.preferences import Preference
-from raftdiff.functional.seeds import derive_sample_seed
 from raftdiff.principles import Principle
 from raftdiff.reward_models.judges.judge import PairJudgment, Usage
 from raftdiff.runtime.network.credentials import strip_credentials
-from raftdiff.storage.checksums import CHECKSUM_PLACEHOLDER, add_checksum, read_verified, sha256
 from raftdiff.storage.files import read_file, write_file
-from raftdiff.storage.manifests import MANIFEST
 from raftdiff.storage.samples import SampleStore, read_shards, write_table
-from raftdiff.verdict.diversity import group_by_prompt
 
 logger = logging.getLogger(__name__)
 
@@ -62,15 +54,7 @@ class FeedbackMetadata(BaseModel):
 
 
 class FeedbackStore:
-    """A judge's labels on pairs of a run's samples.
-
-    Args:
-        run_folder: the run folder.
-        name: the name of the set of labels, which is stored in `feedback/NAME`.
-
-    Raises:
-        ConfigError: `name` is not a valid folder name.
-    """
+    """The labels in `feedback/NAME` of a run. Raises ConfigError if `name` is not a valid folder name."""
 
     def __init__(self, run_folder: Path, name: str = "labels") -> None:
         check_folder_name("name", name)
@@ -97,12 +81,7 @@ class FeedbackStore:
             ) from None
 
     def write_metadata(self, judge: str, options: Mapping[str, Json], principles: Sequence[Principle]) -> None:
-        """Record the judge, and add principles to those that are recorded.
-
-        Args:
-            judge: the name of the judge.
-            options: its options. Credentials are removed from `base_url`.
-            principles: the principles that are about to be labeled.
+        """Record the judge without its credentials, and add principles to those that are recorded.
 
         Raises:
             ConfigError: the existing labels have another judge, other options, or another wording of a principle.
@@ -129,35 +108,6 @@ class FeedbackStore:
                 "another `name`"
             )
 
-    def choose_pairs(self, *, per_prompt: int, rounds: Sequence[int] | None = None, seed: int = 0) -> list[Pair]:
-        """Choose random pairs of valid samples that have the same prompt and round.
-
-        Args:
-            per_prompt: maximum number of pairs for each prompt of each round.
-            rounds: the rounds to take samples from. Defaults to all.
-            seed: the random seed.
-
-        Returns:
-            The pairs. With the same seed, a larger `per_prompt` gives a superset.
-
-        Raises:
-            DataError: no prompt has two samples.
-        """
-        if rounds is None:
-            rounds = self._sample_store.rounds()
-        chosen: list[Pair] = []
-        for round in rounds:
-            for prompt_id, samples in group_by_prompt(self._list_valid_samples(round)).items():
-                pairs = list(combinations(samples, 2))
-                rng = np.random.default_rng(derive_sample_seed(seed, round, prompt_id, 0))
-                indices = rng.permutation(len(pairs))[:per_prompt]
-                chosen.extend(pairs[index] for index in indices)
-        if not chosen:
-            raise DataError(
-                f"{self._sample_store.paths.samples} has no prompt with two samples; `raftdiff train` generates them"
-            )
-        return chosen
-
     def append_labels(self, principle: str, pairs: Sequence[Pair], answers: Sequence[PairJudgment]) -> None:
         """Write labels to a new shard."""
         rows = []
@@ -176,11 +126,7 @@ class FeedbackStore:
         write_file(path, existing + json.dumps(record).encode() + b"\n")
 
     def read_labels(self, principle: str) -> dict[tuple[str, str], PairJudgment]:
-        """Read the judge's answers.
-
-        Returns:
-            For each pair of sample ids, the last valid answer, or an invalid one if there is no other.
-        """
+        """Read the last valid answer for each pair of sample ids, or an invalid one if there is no other."""
         labels: dict[tuple[str, str], PairJudgment] = {}
         for name, table in read_shards(self.folder, f"{principle}-*.parquet"):
             if name != principle:  # the pattern for `color` also matches `color-contrast`
@@ -193,14 +139,13 @@ class FeedbackStore:
         return labels
 
     def read_preferences(self, principle: str) -> list[Preference]:
-        """Read the pairs in which one sample is preferred.
-
-        Returns:
-            The preferences, without ties. Those whose samples are missing are skipped with a warning.
-        """
-        samples: dict[str, Sample] = {}
-        for round in self._sample_store.rounds():
-            samples.update((sample.id, sample) for sample in self._list_valid_samples(round))
+        """Read the pairs in which one sample is preferred. Those with a missing sample are skipped with a warning."""
+        samples = {
+            sample.id: sample
+            for round in self._sample_store.rounds()
+            for sample in self._sample_store.list_samples(round)
+            if sample.invalid_reason is None
+        }
         preferences = []
         num_lost = 0
         for ids, answer in self.read_labels(principle).items():
@@ -219,26 +164,6 @@ class FeedbackStore:
                 self._sample_store.paths.samples,
             )
         return preferences
-
-    def write_scores(self, model: Path, scores: Mapping[str, float]) -> None:
-        """Store the scores that the preference model in a folder gives to samples, by their ids."""
-        path = self._get_scores_path(model)
-        content = {"sha256": CHECKSUM_PLACEHOLDER.decode(), "model": sha256(model / MANIFEST), "scores": scores}
-        write_file(path, add_checksum(path, json.dumps(content).encode()))
-
-    def read_scores(self, model: Path) -> dict[str, float]:
-        """Read what `write_scores` stored. Empty if the file is missing or corrupt, or the model has changed since."""
-        with suppress(OSError, ValueError, KeyError, TypeError, RecursionError):
-            content = json.loads(read_verified(self._get_scores_path(model)))
-            if content["model"] == sha256(model / MANIFEST):  # which has the checksums of the weights
-                return TypeAdapter(dict[str, float]).validate_python(content["scores"])
-        return {}
-
-    def _get_scores_path(self, model: Path) -> Path:
-        return self.folder / f"scores-{model.name}.json"
-
-    def _list_valid_samples(self, round: int) -> list[Sample]:
-        return [sample for sample in self._sample_store.list_samples(round) if sample.invalid_reason is None]
 
     def _find_next_shard_index(self, principle: str) -> int:
         """Return the index after the last shard of a principle. Corrupt shards keep their indices."""

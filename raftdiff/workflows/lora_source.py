@@ -11,17 +11,24 @@ from numbers import Real
 from pathlib import Path
 from typing import Any, TypeGuard
 
+from raftdiff.assembly.triggers import (
+    combine_triggers,
+    read_base_triggers,
+    read_lora_triggers,
+    warn_if_trigger_is_unstated,
+)
 from raftdiff.config.paths import expand_path
-from raftdiff.config.schema import RunConfig
+from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, short_repr
 from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Modality
 from raftdiff.pipelines.lora.files import find_lora_file, name_lora
 from raftdiff.reporting.evidence import Part
+from raftdiff.storage.checksums import sha256
 from raftdiff.storage.manifests import read_meta
-from raftdiff.verdict.mixes import Mix
+from raftdiff.verdict.mixes import Mix, list_default_mixes
 
-from .evidence import identify_file, identify_round
+from .evidence import identify_round
 from .runs import RunLike, find_enclosing_run
 from .saved_run import SavedRun, borrow_pipeline, describe_base_strength, find_saved_run, open_run
 
@@ -33,18 +40,25 @@ class LoraSource:
     """A LoRA, and the model that it is for."""
 
     file: Path | None
-    """Its file or folder. None if it is loaded into `pipeline`."""
+    """Its file or folder. None if it is loaded into `pipeline`, or if there is none."""
     pipeline: Any = None
     """The caller's loaded model, instead of `model.path`."""
     run: SavedRun | None = None
     """The run that trained it, if any, whose base model is verified."""
 
     @property
+    def is_base_model(self) -> bool:
+        """Whether it stands for the model without a LoRA."""
+        return self.file is None and self.pipeline is None
+
+    @property
     def name(self) -> str:
         """The name of its report."""
         if self.run and not self.run.is_other_file:
             return self.run.config.name
-        return name_lora(self.file) if self.file else "lora"
+        if self.file:
+            return name_lora(self.file)
+        return "base-model" if self.is_base_model else "lora"
 
     @cached_property
     def weights_file(self) -> Path:
@@ -61,7 +75,7 @@ class LoraSource:
         """Identify its weights. It must have a file."""
         if self.run and (lora := self.run_lora):
             return identify_round(self.run.config, lora)
-        return identify_file(self.weights_file, self.name)
+        return Part(sha256(self.weights_file), 1.0, self.name)
 
     def describe(self) -> str:
         """Say what it is. The app shows this for a run, and so it has no path then."""
@@ -118,6 +132,14 @@ def open_lora(
         yield LoraSource(file=None, pipeline=borrowed)
 
 
+def read_triggers(sources: Sequence[LoraSource], model: ModelConfig) -> list[str]:
+    """Read the triggers that the LoRAs and their base model need together."""
+    files = [source.file for source in sources if source.file]
+    for file in files:
+        warn_if_trigger_is_unstated(file)
+    return combine_triggers([*map(read_lora_triggers, files), read_base_triggers(model)])
+
+
 def _check_loaded(pipeline: object) -> object:
     if hasattr(pipeline, "generate"):
         raise ConfigError(f"{type(pipeline).__name__} is a language model: pass a pair, (model, tokenizer)")
@@ -157,6 +179,15 @@ def check_mix(strengths: object, num_loras: int) -> Mix:
             "several mixes, repeat the option (in Python, pass a list of lists)"
         )
     return tuple(mix)
+
+
+def list_mixes(strength: object, num_loras: int) -> list[Mix]:
+    """Read the argument `strength`: None for the default mixes, the strengths of one mix, or a list of such."""
+    if strength is None:
+        return list_default_mixes(num_loras)
+    given = list(strength) if isinstance(strength, Iterable) else [strength]
+    is_nested = bool(given) and all(isinstance(each, Iterable) for each in given)
+    return list(dict.fromkeys(check_mix(each, num_loras) for each in (given if is_nested else [given])))
 
 
 def find_source(lora: RunLike, round: int | None = None) -> LoraSource:

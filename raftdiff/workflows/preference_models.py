@@ -5,15 +5,17 @@ The results are stored in the run folder:
     preference/<principle>/    a preference model, for the reward `preference`
     preference/weights.yaml    the weights, with the `rewards` section of a run that trains on the models
 
-Training also stores the scores of the held-out samples, so that fitting the weights loads no model. That is why the
-modules that import transformers and accelerate are imported inside the functions.
+Training also stores the scores of the held-out samples beside the labels, so that fitting the weights loads no model.
+That is why the modules that import transformers and accelerate are imported inside the functions.
 """
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -21,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 import yaml
+from pydantic import TypeAdapter
 
 from raftdiff.config.loading import validate_settings
 from raftdiff.core.commands import format_command
@@ -41,8 +44,10 @@ from raftdiff.reward_models.preferences.config import PreferenceTrainingConfig
 from raftdiff.reward_models.preferences.manifest import read_preference_meta
 from raftdiff.runtime.devices.torch_state import default_torch_state
 from raftdiff.runtime.network.hub_kernels import block_hub_kernels
+from raftdiff.storage.checksums import CHECKSUM_PLACEHOLDER, add_checksum, read_verified, sha256
 from raftdiff.storage.file_errors import check_writable
 from raftdiff.storage.files import write_file
+from raftdiff.storage.manifests import MANIFEST
 
 from .feedback_store import FeedbackStore
 from .runs import RunLike, resolve_run_config, resolve_run_folder
@@ -132,7 +137,7 @@ def _compute_differences(
     store: FeedbackStore, model: Path, preferences: Sequence[Preference], device: str | None
 ) -> np.ndarray:
     """Return the score of each winner minus that of its loser, [N]. The model is loaded only if a score is missing."""
-    scores = store.read_scores(model)
+    scores = read_scores(store.folder, model)
     samples = [sample for pair in preferences for sample in (pair.winner, pair.loser)]
     missing = {sample.id: sample for sample in samples if sample.id not in scores}
     if missing:
@@ -142,8 +147,23 @@ def _compute_differences(
         reward = PreferenceReward(model, device=device or get_default_device())
         with torch.no_grad():
             scores.update(zip(missing, reward.score(list(missing.values())).tolist(), strict=True))
-        store.write_scores(model, scores)
+        path = _get_scores_path(store.folder, model)
+        content = {"sha256": CHECKSUM_PLACEHOLDER.decode(), "model": sha256(model / MANIFEST), "scores": scores}
+        write_file(path, add_checksum(path, json.dumps(content).encode()))
     return np.array([scores[pair.winner.id] - scores[pair.loser.id] for pair in preferences])
+
+
+def read_scores(labels: Path, model: Path) -> dict[str, float]:
+    """Read the stored scores of a model by sample id. Empty if they are missing or corrupt, or it has changed since."""
+    with suppress(OSError, ValueError, KeyError, TypeError, RecursionError):
+        content = json.loads(read_verified(_get_scores_path(labels, model)))
+        if content["model"] == sha256(model / MANIFEST):  # which has the checksums of the weights
+            return TypeAdapter(dict[str, float]).validate_python(content["scores"])
+    return {}
+
+
+def _get_scores_path(labels: Path, model: Path) -> Path:
+    return labels / f"scores-{model.name}.json"
 
 
 @dataclass(frozen=True, kw_only=True)

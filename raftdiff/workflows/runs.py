@@ -50,16 +50,10 @@ def find_enclosing_run(path: str | Path) -> Path:
 
 
 def resolve_run_folder(run: RunLike) -> Path:
-    """Find the folder of a run, for a command that works on the whole run.
-
-    Args:
-        run: a run folder, its exported LoRA, a file such as its report, or the configuration of a run.
-
-    Returns:
-        The run folder, or the path itself if it does not belong to a run.
+    """Find the folder of a run, for a command that works on the whole run. A path outside of any is returned as it is.
 
     Raises:
-        ConfigError: the path names a part of a run, such as one round.
+        ConfigError: the path names a part of a run, such as one round. Its exported LoRA and its report name the run.
     """
     if isinstance(run, RunConfig):
         return run.folder
@@ -71,10 +65,7 @@ def resolve_run_folder(run: RunLike) -> Path:
 
 
 def resolve_run_config(run: RunLike) -> RunConfig:
-    """Find the configuration of a run.
-
-    Args:
-        run: as for `resolve_run_folder`. The `auto` rounds of a configuration are filled in.
+    """Read the settings of the run that `resolve_run_folder` finds, or fill in the `auto` rounds of a configuration.
 
     Raises:
         DataError: the path does not belong to a run.

@@ -20,23 +20,17 @@ from raftdiff.storage.metrics import read_finished_reports
 from raftdiff.storage.run_status import is_finished
 from raftdiff.verdict.verdict import compute_run_verdict
 
-from .runs import RunLike, find_enclosing_run, identify_lora, resolve_run_config
+from .runs import NamedLora, RunLike, find_enclosing_run, identify_lora, resolve_run_config
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)
-class SavedRun:
+class SavedRun(NamedLora):
     """A run that `open_run` has opened. Get its model from `load_model`, configure it, and `verify` it."""
 
     config: RunConfig
     """The settings that rebuild its model, steps, guidance, size and rewards."""
-    round: int | None = None
-    """The requested round, or None for the one that the run exports."""
-    path: Path | None = None
-    """The file or folder of the LoRA, if the caller has named that and not the run."""
-    is_other_file: bool = False
-    """Whether `path` is neither the exported LoRA nor that of a round."""
     pipeline: Any = None
     """The caller's loaded model, if any."""
     is_other_model: bool = False

@@ -48,8 +48,8 @@ def test_only_a_clear_gain_makes_a_run_healthy_later(gain, was_healthy, kind):
 
 
 def test_seeds_are_advised_only_against_their_own_noise():
-    assert find_settling_seeds(read(make_pair(7, 0.14, seed_std=1.4)), 1) == 28
-    assert find_settling_seeds(read(make_pair(7, 0.14, prompt_std=0.55, seed_std=0.1)), 1) is None
+    assert find_settling_seeds(read(make_pair(7, 0.14, seed_std=1.4)), 1, "reward") == 28
+    assert find_settling_seeds(read(make_pair(7, 0.14, prompt_std=0.55, seed_std=0.1)), 1, "reward") is None
 
 
 @pytest.mark.integration

@@ -10,7 +10,7 @@ import torch
 
 from raftdiff.assembly.resolve import resolve
 from raftdiff.config.schema import RunConfig
-from raftdiff.core.types import ClassCounts, PairedEvaluation, Prompt, Sample
+from raftdiff.core.types import ClassCounts, PairedEvaluation, Prompt, RoundReport, Sample
 from raftdiff.functional.intervals import gain_interval
 from raftdiff.functional.shares import compute_shares, count_classes
 from raftdiff.reporting.shares import list_share_lines
@@ -184,6 +184,27 @@ def test_gain_in_another_reward_does_not_hide_unchanged_shares():
     verdict = judge((60, 30, 10), (60, 30, 10), clip=2.0)
     assert verdict.kind == "inconclusive"
     assert "class shares" in verdict.summary
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "gains", "needs_seeds"),
+    [
+        ((50, 30, 20), (46, 31, 23), {}, True),
+        ((50, 30, 20), (46, 31, 23), {"clip": 2.0}, True),
+        ((52, 48, 0), (68, 16, 16), {}, False),
+    ],
+    ids=["alone", "beside-a-clear-gain", "largest-share-grew"],
+)
+def test_run_advises_more_seeds_before_more_rounds_if_they_would_settle_the_shares(before, after, gains, needs_seeds):
+    pair = make_pair(before, after, **gains)
+    counts = dict.fromkeys(["requested", "scored", "failed", "skipped", "selected"], 1)
+    reports = [
+        RoundReport(round=round, rewards={}, training={}, evaluations=evaluations, **counts)
+        for round, evaluations in enumerate([pair.base, pair.aligned])
+    ]
+    verdict = judge_model(History.from_reports(make_config(*gains), reports), {"held-out": pair})
+    assert verdict.kind == "inconclusive"
+    assert verdict.advice.startswith("More seeds should settle it") == needs_seeds
 
 
 def test_shares_that_were_even_need_no_gain():

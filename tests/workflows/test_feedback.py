@@ -27,9 +27,9 @@ from raftdiff.reward_models.judges.judge import Judge, PairJudgment
 from raftdiff.shapes.captions import corrupt_caption, random_caption
 from raftdiff.shapes.scenes import random_scene, render
 from raftdiff.storage.samples import SampleStore
-from raftdiff.workflows.feedback import label_run
+from raftdiff.workflows.feedback import choose_pairs, label_run
 from raftdiff.workflows.feedback_store import FeedbackStore
-from raftdiff.workflows.preference_models import fit_principle_weights, train_preference_models
+from raftdiff.workflows.preference_models import fit_principle_weights, read_scores, train_preference_models
 from support.cli import run_cli, run_cli_failing
 from support.server import make_chat_completion as answered
 from support.server import serve_replies
@@ -86,15 +86,15 @@ def label(run: Path, judge: Judge, principles: Sequence[Principle] = (COLOR,), *
 
 
 def test_pairs_are_per_prompt_deterministic_and_valid(run):
-    feedback = FeedbackStore(run)
-    pairs = feedback.choose_pairs(per_prompt=3)
+    store = SampleStore(run)
+    pairs = choose_pairs(store, per_prompt=3)
     assert len(pairs) == 18 and len({frozenset((a.id, b.id)) for a, b in pairs}) == 18
     assert all(a.prompt == b.prompt and a.invalid_reason is b.invalid_reason is None for a, b in pairs)
     ids = [(a.id, b.id) for a, b in pairs]
-    assert ids == [(a.id, b.id) for a, b in feedback.choose_pairs(per_prompt=3)]
-    assert set(ids) < {(a.id, b.id) for a, b in feedback.choose_pairs(per_prompt=6)}
-    assert set(ids) != {(a.id, b.id) for a, b in feedback.choose_pairs(per_prompt=3, seed=1)}
-    assert len(feedback.choose_pairs(per_prompt=99)) == 6 * 6
+    assert ids == [(a.id, b.id) for a, b in choose_pairs(store, per_prompt=3)]
+    assert set(ids) < {(a.id, b.id) for a, b in choose_pairs(store, per_prompt=6)}
+    assert set(ids) != {(a.id, b.id) for a, b in choose_pairs(store, per_prompt=3, seed=1)}
+    assert len(choose_pairs(store, per_prompt=99)) == 6 * 6
 
 
 def test_labels_record_winner_and_strength(run):
@@ -115,7 +115,7 @@ def test_url_password_is_not_stored(tmp_path):
 
 
 def test_labeling_resumes_with_missing_pairs_only(run):
-    victim = FeedbackStore(run).choose_pairs(per_prompt=2)[0][0].id
+    victim = choose_pairs(SampleStore(run), per_prompt=2)[0][0].id
     first, again, more = ScriptedJudge(mute=[victim]), ScriptedJudge(), ScriptedJudge()
     (tally,) = label(run, first, pairs_per_prompt=2)
     assert tally.missing >= 1 and len(first.asked) == 24
@@ -401,4 +401,4 @@ def test_weights_need_no_encoder_unless_the_stored_scores_are_of_another_model(t
     hidden.rename(encoder)
     train_preference_models(run, model=str(encoder), epochs=1, principles=["aesthetic"])
     scores.write_bytes(stored)
-    assert FeedbackStore(run).read_scores(run / "preference" / "aesthetic") == {}
+    assert read_scores(FeedbackStore(run).folder, run / "preference" / "aesthetic") == {}

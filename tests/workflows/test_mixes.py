@@ -29,8 +29,8 @@ from raftdiff.pipelines.lora.apply import read_changes
 from raftdiff.pipelines.lora.files import read_header
 from raftdiff.reporting.evidence import list_saved_evaluations
 from raftdiff.storage.manifests import read_meta
-from raftdiff.workflows.evaluate_mix import collect_rewards
 from raftdiff.workflows.lora_source import LoraSource
+from raftdiff.workflows.mix_goals import collect_rewards
 from raftdiff.workflows.saved_run import SavedRun
 from support.cli import run_cli, run_cli_failing
 from support.tiny_runs import ADAPTER_FILE, make_tiny_config, make_tiny_pipeline

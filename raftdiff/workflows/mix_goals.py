@@ -1,11 +1,10 @@
-"""Evaluate mixes of several LoRAs by the rewards of all their runs, with one loaded model."""
+"""Collect the rewards and the prompts that mixes of several LoRAs are judged by, from all their runs."""
 
 from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterable, Sequence
-from dataclasses import replace
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from raftdiff.assembly.prompts import build_prompts
@@ -13,22 +12,8 @@ from raftdiff.assembly.rewards import bind_to_run
 from raftdiff.config.schema import RewardConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Prompt
-from raftdiff.reporting.mixes import MixComparison, write_mix_report
-from raftdiff.reporting.strengths import StrengthResult
-from raftdiff.verdict.mixes import Mix, format_mix, list_default_mixes
-from raftdiff.verdict.wording import join_names
 
-from .loaded_lora import LoadedLora
-from .lora_source import LoraSource, check_mix, name_sources
-
-
-def list_mixes(strength: object, num_loras: int) -> list[Mix]:
-    """Read the argument `strength`: None for the default mixes, the strengths of one mix, or a list of such."""
-    if strength is None:
-        return list_default_mixes(num_loras)
-    given = list(strength) if isinstance(strength, Iterable) else [strength]
-    is_nested = bool(given) and all(isinstance(each, Iterable) for each in given)
-    return list(dict.fromkeys(check_mix(each, num_loras) for each in (given if is_nested else [given])))
+from .lora_source import LoraSource, name_sources
 
 
 class _Use(NamedTuple):
@@ -106,34 +91,3 @@ def collect_prompts(sources: Sequence[LoraSource]) -> list[Prompt]:
     if not prompts:
         raise ConfigError("name the prompts to evaluate on with --prompts (in Python, prompts=...)")
     return list(prompts.values())
-
-
-def compare_mixes(
-    lora: LoadedLora, mixes: Sequence[Mix], *, names: Sequence[str], export_arguments: Sequence[object]
-) -> MixComparison:
-    """Evaluate each mix on the same seeds, and save that with a report. The base model is sampled only once."""
-    context = lora.evaluation.context
-    lora.prepare_folder()
-    evaluations = [
-        replace(lora.evaluation, round=number, name=f"the mix {format_mix(mix)} ({number} of {len(mixes)})")
-        for number, mix in enumerate(mixes, start=1)
-    ]
-    results = {}
-    for mix, evaluation in zip(mixes, evaluations, strict=True):
-        lora.set_strengths(mix)
-        final = {part: replace(pair, num_tests=len(mixes)) for part, pair in evaluation.take_remaining_looks({})}
-        results[mix] = StrengthResult(final=final, verdict=lora.judge(final))
-    comparison = MixComparison(
-        config=context.config,
-        names=names,
-        export_arguments=export_arguments,
-        results=results,
-        strength_note=lora.strength_note,
-        report_path=lora.report_path,
-    )
-    if context.is_main:
-        subject = f"{'mixes' if len(mixes) > 1 else 'a mix'} of {join_names(names)}"
-        samples = [evaluation.list_samples("held-out") for evaluation in evaluations]
-        write_mix_report(comparison, samples, title=subject[0].upper() + subject[1:])
-        lora.save(subject, comparison.summary, results, evaluations)
-    return comparison

@@ -104,7 +104,7 @@ class Scatter:
     HEIGHT = 340
     # The edges of the plot area.
     LEFT = 50
-    RIGHT = 415
+    RIGHT = 395  # leaves room for the label of a point
     TOP = 30
     BOTTOM = 300
 

@@ -102,7 +102,8 @@ def _explain(evidence: Mapping[Mix, History], improved: Mapping[Mix, list[str]],
         return f"there are too few scores to tell. Evaluate on at least {MIN_COUNT} prompts"
     if harmful := [mix for mix in harm if improved[mix] == goals]:
         mix = harmful[0]
-        return f"each one that improves every goal does harm. At {format_mix(mix)}, {harm[mix]}. Try lower strengths"
+        example = f"At the strengths {format_mix(mix)}, {harm[mix]}"
+        return f"each one that improves every goal does harm. {example}. Try lower strengths"
     if unmoved := [goal for goal in goals if not any(goal in names for names in improved.values())]:
         return f"none clearly improves {join_names(unmoved)}. Evaluate with more seeds, or train for longer"
     return "none clearly improves all goals at once. Choose one that no other beats, or evaluate with more seeds"

@@ -17,7 +17,6 @@ import torch
 from huggingface_hub import HfApi
 from safetensors.torch import load_file
 
-from raftdiff.assembly.triggers import TRIGGERS_FILE, combine_triggers, read_base_triggers
 from raftdiff.config.loading import validate_settings
 from raftdiff.config.paths import expand_path
 from raftdiff.config.schema import BaseConfig, Dtype, ModelConfig, RunConfig
@@ -332,6 +331,8 @@ def export_merged(
         >>> folder = raftdiff.export_merged("runs/demo", output="my-model")
         >>> pipe = DiffusionPipeline.from_pretrained(folder)
     """
+    from raftdiff.assembly.triggers import TRIGGERS_FILE, combine_triggers, read_base_triggers
+
     validate_settings(_ExportOptions, {"dtype": dtype}, where="export")
     with open_export_source(run, round=round, strength=strength, model=model, pipeline=pipeline) as source:
         config = source.saved.config

@@ -1,4 +1,7 @@
-"""What an export writes: the LoRA of a run at a strength, or a mix of several LoRAs."""
+"""What an export writes: the LoRA of a run at a strength, or a mix of several LoRAs.
+
+A scaled copy loads no model, so `raftdiff.assembly`, which takes seconds to import, is imported inside functions.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,6 @@ from typing import Any, Literal
 
 import torch
 
-from raftdiff.assembly.triggers import combine_triggers, read_lora_header, read_lora_triggers
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.commands import format_command
 from raftdiff.core.errors import ConfigError
@@ -98,6 +100,8 @@ class ExportSource(ABC):
 
     def read_base_entries(self) -> dict[str, str]:
         """Read the header entries that identify the base model, for an export that does not load it."""
+        from raftdiff.assembly.triggers import read_lora_header
+
         headers = [read_lora_header(file) for file in self.files]
         return {key: header[key] for header in reversed(headers) for key in BASE_ENTRIES if key in header}
 
@@ -180,6 +184,8 @@ class MixExport(ExportSource):
     strength = 1.0
 
     def __init__(self, sources: Sequence[LoraSource], mix: Mix, saved: SavedRun, scratch: Path):
+        from raftdiff.assembly.triggers import combine_triggers, read_lora_triggers
+
         if not any(mix):
             raise ConfigError("all strengths are 0, which is the base model: raise one")
         self.sources = sources

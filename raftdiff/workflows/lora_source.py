@@ -11,12 +11,6 @@ from numbers import Real
 from pathlib import Path
 from typing import Any, TypeGuard
 
-from raftdiff.assembly.triggers import (
-    combine_triggers,
-    read_base_triggers,
-    read_lora_triggers,
-    warn_if_trigger_is_unstated,
-)
 from raftdiff.config.paths import expand_path
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, short_repr
@@ -134,6 +128,13 @@ def open_lora(
 
 def read_triggers(sources: Sequence[LoraSource], model: ModelConfig) -> list[str]:
     """Read the triggers that the LoRAs and their base model need together."""
+    from raftdiff.assembly.triggers import (
+        combine_triggers,
+        read_base_triggers,
+        read_lora_triggers,
+        warn_if_trigger_is_unstated,
+    )
+
     files = [source.file for source in sources if source.file]
     for file in files:
         warn_if_trigger_is_unstated(file)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -78,3 +80,14 @@ def test_scaled_export_needs_no_model_and_equals_the_one_with_it(run, tmp_path):
         moved.rename(base)
     name = "pytorch_lora_weights.safetensors"
     assert (tmp_path / "scaled" / name).read_bytes() == (expected / name).read_bytes()
+
+
+def test_scaled_export_imports_nothing_that_only_models_need(run):
+    code = f"""
+import sys
+from raftdiff.cli.main import main
+code = main(["export", {str(run.folder)!r}, "--strength=0.7", "--output=scaled"])
+print("exit code", code, *{{"diffusers", "transformers", "torch._dynamo"}} & set(sys.modules))
+"""
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
+    assert done.stdout.endswith("\nexit code 0\n"), done.stdout + done.stderr

@@ -6,8 +6,9 @@ from collections.abc import Callable
 
 import gradio as gr
 
+from raftdiff.app.arena.agreement import compute_agreements
 from raftdiff.app.arena.arena import Arena
-from raftdiff.app.arena.leaderboard import compute_agreements, compute_standings
+from raftdiff.app.arena.leaderboard import compute_standings
 from raftdiff.app.training.votes import save_blind_test
 from raftdiff.config.loading import validate_settings
 

@@ -87,11 +87,7 @@ def _generate_column(
 def find_best_by_reward(
     scores: Mapping[str, Mapping[str, float]], penalties: Sequence[str] = ()
 ) -> dict[str, list[str]]:
-    """Find the best image for each reward.
-
-    Args:
-        scores: the scores, by image name and reward name.
-        penalties: the names of the rewards for which lower is better.
+    """Find the best image for each reward, from the scores by image and reward. For `penalties`, lower is better.
 
     Returns:
         For each image, the rewards on which it wins. A reward with a tie or a single score has no winner.

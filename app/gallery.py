@@ -70,10 +70,7 @@ class GalleryImage:
 
 
 class Gallery:
-    """The database of generated images, and of the links that the app has generated.
-
-    Args:
-        path: the SQLite file. It is created if it does not exist.
+    """The SQLite file with the generated images and their links, which is created if it does not exist.
 
     Raises:
         StorageError: the file cannot be opened or created.

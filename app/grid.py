@@ -43,13 +43,7 @@ def suggest_values(axis: str, lora: Path | None) -> str:
 
 
 def plan_grid(models: ModelManager, settings: ComparisonSettings, x: Axis, y: Axis) -> Grid:
-    """Parse both axes and build the settings of each cell.
-
-    Args:
-        models: the app's models.
-        settings: has the values that no axis varies. Only its first prompt, seed and LoRA are used.
-        x: the axis of the columns.
-        y: the axis of the rows.
+    """Build the settings of each cell from the first prompt, seed and LoRA of `settings`. `x` has the columns.
 
     Raises:
         ConfigError: a value is invalid, both axes are the same, or there are more than `MAX_CELLS` cells.
@@ -100,12 +94,7 @@ def _build_cell(
 def generate_grid(
     grid: Grid, models: ModelManager, on_status: StatusFn = ignore_status
 ) -> Iterator[dict[str, dict[str, GeneratedImage]]]:
-    """Generate the images of a grid. The device is released after each row.
-
-    Args:
-        grid: the result of `plan_grid`.
-        models: the app's models.
-        on_status: called with the progress.
+    """Generate the images of a grid from `plan_grid`. The device is released after each row.
 
     Yields:
         All images generated so far, by row and column label, after each row.

@@ -47,7 +47,8 @@ FOLDERS = re.compile(
 )
 APP_FOLDERS = re.compile(r"""[^\s'"`(=\[]*\.(?:training|examples|loras)[/\\][^\s/\\]+[/\\]""")  # also if relative
 # The manual is neither installed with the package nor online, so a page cannot link to it.
-MANUAL = re.compile(r" See docs/[\w#.-]+\.| \(docs/[\w#.-]+\)|; docs/[\w#.-]+ [^.;]*")
+MANUAL_PAGE = r"docs/([\w-]+\.md)(?:#([\w-]+))?"
+MANUAL = re.compile(rf" See {MANUAL_PAGE}\.| \({MANUAL_PAGE}\)")
 SETTING = re.compile(r"`([\w.]+): ([^`]+)`")  # as `format_settings` writes it
 DOTTED_KEY = re.compile(r"(?<![\w`.-])(`?)([a-z_]+(?:\.[a-z_]+)+)\b\1")
 RESUME = re.compile(r"`raftdiff resume [^`]*`")
@@ -71,8 +72,22 @@ def hide_paths(text: str) -> str:
     return APP_FOLDERS.sub("", FOLDERS.sub("", text))
 
 
+def cite_manual(text: str) -> str:
+    """Replace the references to the manual, which look like broken links, by sentences at the end of a text.
+
+    >>> cite_manual("it needs more memory (docs/gpu.md#host-memory)")
+    'it needs more memory. To learn more, read “Host memory” in gpu.md, in the docs folder of raftdiff.'
+    """
+    references = dict.fromkeys(re.findall(MANUAL_PAGE, "".join(match[0] for match in MANUAL.finditer(text))))
+    text = MANUAL.sub("", text)
+    for page, anchor in references:
+        section = f"“{anchor.replace('-', ' ').capitalize()}” in " if anchor else ""
+        text = f"{text.removesuffix('.')}. To learn more, read {section}{page}, in the docs folder of raftdiff."
+    return text
+
+
 def reword(text: str) -> str:
-    """Replace the settings in a message by the labels of their fields, and hide its paths and those of the manual.
+    """Replace the settings in a message by the labels of their fields, hide its paths, and cite the manual in words.
 
     >>> reword("raise training.epochs, or start a new run with `seed: 1`")
     'raise “Epochs per round”, or start a new run with “Seed” set to 1'
@@ -82,7 +97,7 @@ def reword(text: str) -> str:
         key, value = match.groups()
         return f"“{LABELS[key]}” set to {value}" if key in LABELS else match[0]
 
-    text = SETTING.sub(name_setting, MANUAL.sub("", text))
+    text = SETTING.sub(name_setting, cite_manual(text))
     return hide_paths(DOTTED_KEY.sub(lambda match: f"“{LABELS[match[2]]}”" if match[2] in LABELS else match[0], text))
 
 
@@ -97,7 +112,7 @@ def reword_advice(advice: str, *, is_from_votes: bool, buttons: Collection[str])
     if advice and "resume" in buttons:
         return RESUME_FIRST
     if "improve" not in buttons:  # the run is active, or only the terminal can train it
-        return "" if "stop" in buttons else hide_paths(MANUAL.sub("", advice))
+        return "" if "stop" in buttons else hide_paths(cite_manual(advice))
     if is_from_votes and (SETTING.search(advice) or RESUME.search(advice)):
         return VOTE_AGAIN
     for command, control in COMMANDS.items():

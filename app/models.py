@@ -50,6 +50,7 @@ from .device import BUILD_LOCK, DeviceQueue
 from .runs import get_mtime
 
 BASE = "base"
+INITIAL_BATCH_SIZE = 4  # it is reduced if the device runs out of memory
 MAX_CACHED_PIXELS = 160 << 20  # in the cache of generated images: 480 MiB
 
 ProgressFn = Callable[[int, int], None]
@@ -120,7 +121,6 @@ class ModelManager:
         prompts: prompts with input images, for image-conditioned models.
         device: the device to load the pipeline on.
         pipeline: a loaded pipeline to use instead of `model.path`.
-        batch_size: the initial batch size, which is reduced if the device runs out of memory.
         device_queue: the queue of the device, if it has one already.
 
     Raises:
@@ -137,7 +137,6 @@ class ModelManager:
         prompts: Sequence[Prompt] = (),
         device: str = "cpu",
         pipeline: Any = None,
-        batch_size: int = 4,
         device_queue: DeviceQueue | None = None,
     ):
         self.model = model
@@ -163,7 +162,7 @@ class ModelManager:
         self.name = get_public_name(model.path)
         self.id = f"{self.name}@{self._hash_pipeline()}"
         """Its name, and a hash that changes with the images of the base model."""
-        self._batch_size = batch_size
+        self._batch_size = INITIAL_BATCH_SIZE
         self._lora_hashes: dict[tuple[Path, int], str] = {}
         self._adapters: dict[tuple[Path, int], str] = {}
         self._hashes: dict[tuple, str] = {}
@@ -288,14 +287,7 @@ class ModelManager:
             read(file, self.pipeline)
 
     def get_round_lora(self, name: str, round: int) -> str:
-        """Look up the LoRA of another round of the run that trained a LoRA.
-
-        Args:
-            name: the name of the LoRA.
-            round: the round after which the other LoRA was saved.
-
-        Returns:
-            A name for it that can be used in `ModelVariant.weights`.
+        """Return a name for `ModelVariant.weights`: of the LoRA that the run of another had saved after a round.
 
         Raises:
             RaftdiffError: the LoRA belongs to no run, or the run has no LoRA of this round.
@@ -336,31 +328,23 @@ class ModelManager:
         *,
         progress: ProgressFn = lambda done, total: None,
         cache: bool = True,
+        with_input_images: bool = True,
     ) -> list[GeneratedImage]:
         """Generate and score one image per seed, reusing cached images. The caller must hold `device_queue`.
 
-        Args:
-            variant: the model to sample from.
-            prompt: the text of the prompt.
-            seeds: the seeds of the initial noise.
-            settings: the sampling settings.
-            progress: called after each denoising step.
-            cache: whether to add the images to the cache.
-
-        Returns:
-            The images, in the order of `seeds`.
+        New images are only cached with `cache`, and the prompt gets those of `build_prompt` only `with_input_images`.
 
         Raises:
             Cancelled: `progress` raised it, or `device_queue` is closed.
             ConfigError: the pipeline does not support the size or the guidance scale.
             WeightsError: a LoRA cannot be loaded.
         """
-        keys = {seed: (self._get_cache_key(variant), prompt, seed, settings) for seed in seeds}
+        keys = {seed: (self._get_cache_key(variant), prompt, with_input_images, seed, settings) for seed in seeds}
         images = {seed: self._cache[key] for seed, key in keys.items() if key in self._cache}
         missing = [seed for seed in dict.fromkeys(seeds) if seed not in images]
         if missing:
             sampler = self._build_sampler(settings, progress, num_images=len(missing))
-            prompts = [self.build_prompt(prompt)] * len(missing)
+            prompts = [self.build_prompt(prompt) if with_input_images else Prompt(text=prompt)] * len(missing)
             sampler.check_prompts(prompts)
             with self._use_loras(variant):
                 samples = self.device_queue.run(partial(sampler.sample, prompts, missing))

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property
+from itertools import count
 from pathlib import Path
 from typing import TypeVar
 
@@ -18,7 +19,6 @@ from raftdiff.core.types import RoundReport
 from raftdiff.reporting.evidence import SavedEvaluation, list_saved_evaluations
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.sidecars import list_sidecars
-from raftdiff.storage.lock import is_locked
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.run_status import find_comfyui_lora
 from raftdiff.workflows.saved_run import SavedRun
@@ -82,6 +82,12 @@ def get_by_name(noun: str, name: str, choices: Mapping[str, T]) -> T:
     return choices[name]
 
 
+def find_free_name(name: str, is_taken: Callable[[str], bool]) -> str:
+    """Return `name`, with a suffix such as `-2` if it is taken."""
+    candidates = (name if number == 1 else f"{name}-{number}" for number in count(1))
+    return next(candidate for candidate in candidates if not is_taken(candidate))
+
+
 class RunFolder:
     """A read-only view of a run. The configuration and the metrics are read once, on construction.
 
@@ -100,11 +106,6 @@ class RunFolder:
         given_config = load_given_config(self.paths)
         self.given_config: RunConfig = relocate_paths(given_config, list_working_directories(path, given_config))
         self.reports: list[RoundReport] = read_metrics(self.paths.metrics)
-
-    @property
-    def is_training(self) -> bool:
-        """Whether a process holds the run's lock."""
-        return is_locked(self.paths.lock)
 
     @property
     def lora(self) -> Path | None:

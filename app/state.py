@@ -27,7 +27,7 @@ from raftdiff.workflows.saved_run import SavedRun, open_run
 
 from .device import BUILD_LOCK
 from .models import BASE, ImageSettings, LoraFile
-from .runs import RunFolder, RunIndex
+from .runs import RunFolder, RunIndex, find_free_name
 from .security import LOOPBACK
 from .settings import MIX, ComparisonSettings, escape_prompt, get_image_settings
 
@@ -216,12 +216,7 @@ def is_same_path(first: str, second: str) -> bool:
 
 def deduplicate_name(file: LoraFile, taken: Collection[str]) -> LoraFile:
     """Add a suffix such as `-2` to the name of a LoRA if it is in `taken`, or is `base` or `mix`."""
-    name = file.name
-    suffix = 2
-    while name in taken or name in (BASE, MIX):
-        name = f"{file.name}-{suffix}"
-        suffix += 1
-    return replace(file, name=name)
+    return replace(file, name=find_free_name(file.name, lambda name: name in (*taken, BASE, MIX)))
 
 
 def is_same_model(first: ModelConfig, second: ModelConfig) -> bool:

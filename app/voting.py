@@ -7,7 +7,6 @@ import unicodedata
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import count
 from pathlib import Path
 
 from pydantic import TypeAdapter
@@ -23,9 +22,11 @@ from raftdiff.assembly.prompts import inspect_pipeline, load_model_prompts
 from raftdiff.config.schema import ModelConfig, RunConfig
 from raftdiff.core.errors import ConfigError, DataError
 from raftdiff.core.layout import RunPaths
+from raftdiff.core.types import Prompt
+from raftdiff.planning.planner import quantize_if_needed
 
 from .models import BASE, ImageSettings, ModelManager
-from .runs import RunFolder
+from .runs import RunFolder, find_free_name
 from .settings import get_image_settings
 from .state import DEFAULT_PROMPTS, copy_model_options, is_same_model, is_same_path
 from .workspace import Workspace
@@ -48,6 +49,11 @@ class Voting:
         self.projects = ProjectStore(workspace.runs.folder / VOTES_FILE)
         self._votes: dict[str, VoteStore] = {}
 
+    @property
+    def _has_given_prompts(self) -> bool:
+        """Whether the prompts of the loaded model, and so its input images, are those of `--prompts` or `--lora`."""
+        return bool(self.workspace.config.prompts) or self.workspace.has_named_loras
+
     def get_votes(self, project: Project) -> VoteStore:
         """Return the votes of a project, without loading its model."""
         if project.id not in self._votes:
@@ -57,15 +63,14 @@ class Voting:
     def make_unique_name(self, name: str) -> str:
         """Return `name`, with a suffix such as `-2` if a project or a run already has it."""
         taken = {make_run_name(project.name) for project in self.projects.all()} | set(self.workspace.list_run_names())
-        candidates = (name if number == 1 else f"{name}-{number}" for number in count(1))
-        return next(candidate for candidate in candidates if candidate not in taken)
+        return find_free_name(name, lambda each: each in taken)
 
     def start(self, name: str, template: RunConfig, prompts: Sequence[str], settings: ImageSettings) -> Project:
-        """Start a project on the selected model, which takes nothing from other runs.
+        """Start a project, which takes nothing from other runs.
 
         Args:
             name: its name.
-            template: has the prompts to use if neither `prompts` nor the app's options have any.
+            template: has the model, and the prompts to use if neither `prompts` nor the app's options have any.
             prompts: the prompts that were typed.
             settings: the sampling settings of its images.
 
@@ -75,16 +80,18 @@ class Voting:
         """
         if any(_normalize_name(project.name) == _normalize_name(name) for project in self.projects.all()):
             raise ConfigError(f"There is already a project named “{name}”. Continue it under Vote, or rename this one.")
-        model = self.workspace.model
+        model = quantize_if_needed(template)
         self._check_input_images(model)
         prompts = tuple(prompts) or self._load_template_prompts(template)
-        setup = ProjectSetup(model=model, prompts=prompts, settings=settings, ranks_loras=False)
+        setup = ProjectSetup(
+            model=model, prompts=prompts, settings=settings, ranks_loras=False, has_input_images=self._has_given_prompts
+        )
         return self.projects.create(name, model.path, setup)
 
     def continue_from(self, run: RunFolder) -> Project:
         """Let further votes be on the LoRA of a run, and return its project. A run from elsewhere gets a new one."""
         self.workspace.select(run.config)
-        projects = [project for project in self.projects.all() if self._has_selected_model(project)]
+        projects = [project for project in self.projects.all() if _has_model(project, self.workspace.model)]
         project = next((project for project in projects if run.name in project.runs), None)
         project = project or next((project for project in projects if project.setup is None), None)
         if project is None:
@@ -107,7 +114,10 @@ class Voting:
             projects = self.projects.all()
             if projects and any_model and config.can_train and not (workspace.has_chosen_model or config.prompts):
                 return projects[0]
-            projects = [project for project in projects if self._has_selected_model(project)]
+            models = [workspace.model]
+            if config.can_train:  # a new project would get this one, without the VAE of a run
+                models.append(self.templates.get_default_model(workspace.model))
+            projects = [project for project in projects if any(_has_model(project, model) for model in models)]
             if config.prompts:
                 workspace.load()
                 projects = [each for each in projects if set(self._choose_prompts(each)) == set(workspace.prompts)]
@@ -130,7 +140,8 @@ class Voting:
         workspace = self.workspace
         with workspace.lock:
             project = self.projects.get(project.id)
-            workspace.select(self.templates.find_for_model("reward", self._choose_model(project)))
+            model = self._choose_model(project, ranks_loras)
+            workspace.select(self.templates.find_for_model("reward", model), same_quantization=True)
             models = workspace.refresh()
             project = self._complete(project, ranks_loras or workspace.has_named_loras)
             self.projects.save(project)
@@ -138,10 +149,12 @@ class Voting:
             current, predecessor = self._find_loras(project, models)
             arena = workspace.arenas.get(project.id)
             if arena is None or arena.current_model.name != current:
+                texts = project.setup.prompts
+                has_images = project.setup.has_input_images
                 arena = workspace.arenas[project.id] = Arena(
                     models,
                     self.get_votes(project),
-                    [models.build_prompt(text) for text in project.setup.prompts],
+                    [models.build_prompt(text) if has_images else Prompt(text=text) for text in texts],
                     project.setup.settings,
                     current_model=current,
                     predecessor=predecessor,
@@ -168,28 +181,30 @@ class Voting:
             queue.add(config)
             return name
 
-    def _has_selected_model(self, project: Project) -> bool:
-        if project.setup is None:
-            return is_same_path(project.base, self.workspace.model.path)
-        return is_same_model(project.setup.model, self.workspace.model)
+    def _is_new(self, project: Project) -> bool:
+        """Return whether a project without a setup has neither votes nor runs, whose setup it would continue."""
+        return not (self.get_votes(project).all() or project.runs or self._list_unowned_runs(project))
 
-    def _choose_model(self, project: Project) -> ModelConfig:
-        """Return the model of a project. A new one does not keep the options of a run that was tried before."""
+    def _choose_model(self, project: Project, ranks_loras: bool) -> ModelConfig:
+        """Return the model of a project. A new one takes nothing from the run whose model is selected."""
         if project.setup:
             return project.setup.model
-        if not self._has_selected_model(project):
-            return ModelConfig(path=project.base)
         model = self.workspace.model
-        if self.get_votes(project).all() or self.workspace.has_named_loras:
+        if not _has_model(project, model):
+            model = ModelConfig(path=project.base)
+        elif self.workspace.has_named_loras or not self._is_new(project):
             return model
-        return copy_model_options(model, self.templates.get_default_model(model))
+        elif ranks_loras or not self.workspace.config.can_train:  # the LoRAs or the options allow no other weights
+            return copy_model_options(model, self.templates.get_default_model(model))
+        return quantize_if_needed(self.templates.find_for_model("votes", self.templates.get_default_model(model)))
 
     def _complete(self, project: Project, ranks_loras: bool) -> Project:
         """Fill in what a project has left to the loaded model. One without a setup adopts the earlier runs on votes."""
         setup = project.setup
         if setup is None:  # if it has votes, it is from a version in which all projects compared the LoRAs
             ranks_loras = ranks_loras or bool(self.get_votes(project).all())
-            setup = ProjectSetup(model=self.workspace.model, ranks_loras=ranks_loras)
+            has_images = self._has_given_prompts or not self._is_new(project)
+            setup = ProjectSetup(model=self.workspace.model, ranks_loras=ranks_loras, has_input_images=has_images)
         if setup.prompts and setup.settings:
             return project
         changes = {"prompts": self._choose_prompts(project), "settings": self._choose_settings(project)}
@@ -208,7 +223,7 @@ class Voting:
         """Return whether a model needs input images. Raises MissingPromptsError if the app's options have none."""
         signature = inspect_pipeline(model, None)
         needs_images = bool(signature and signature.required_images)
-        if needs_images and not (self.workspace.config.prompts or self.workspace.has_named_loras):
+        if needs_images and not self._has_given_prompts:
             raise MissingPromptsError(NEEDS_IMAGES)
         return needs_images
 
@@ -258,6 +273,10 @@ class Voting:
         if init_from:  # a LoRA, or a run folder
             predecessor = models.find_lora_name(init_from) or models.find_lora_name(RunPaths(Path(init_from)).lora)
         return models.find_lora_name(run.paths.lora) or BASE, predecessor or BASE
+
+
+def _has_model(project: Project, model: ModelConfig) -> bool:
+    return is_same_model(project.setup.model, model) if project.setup else is_same_path(project.base, model.path)
 
 
 def _normalize_name(name: str) -> str:

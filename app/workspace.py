@@ -74,8 +74,11 @@ class Workspace:
         unstarted = [name for name in self.queue.list_runs() if not self.queue.read_progress(name).round]
         return list(dict.fromkeys([*self.queue.list_active(), *self.runs.names(), *unstarted]))
 
-    def select(self, config: RunConfig) -> None:
+    def select(self, config: RunConfig, *, same_quantization: bool = False) -> None:
         """Select the model of a run or a template, if it makes images, with its size, negative prompt and the like.
+
+        Weights that the app has already keep the dtype and the quantization with which they fit on this machine,
+        unless the quantization has to be that of `config`.
 
         Raises:
             ConfigError: the app may not load other weights.
@@ -86,14 +89,15 @@ class Workspace:
             raise ConfigError(f"this app only loads {self.model.path}; restart it with another --base")
         with self.lock, open_run(config) as saved:
             model = saved.config.model
-            if is_same_model(model, self.model):  # it keeps its quantization, with which it fits on this machine
-                model = copy_model_options(self.model, model)
-            else:
-                is_first = is_same_model(model, self._first_model)
-                model = copy_model_options(self._first_model, model) if is_first else model
-                self._template = None if is_first else saved.config
+            fitted = next((each for each in (self.model, self._first_model) if is_same_model(model, each)), None)
+            if not is_same_model(model, self.model):
+                self._template = None if fitted else saved.config
                 self._added_loras = {}
                 self.has_chosen_model = True
+            if fitted and same_quantization and (fitted.quantization or "none") != (model.quantization or "none"):
+                fitted = None
+            if fitted:
+                model = copy_model_options(fitted, model)
             if model != self.model:
                 self.unload()
                 self.model = model

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from itertools import combinations, cycle
 
 from raftdiff.app.comparison import make_progress_callback
@@ -66,6 +67,7 @@ class Arena:
         self.predecessor = variants[predecessor]
         prompts = list({prompt.text: prompt for prompt in prompts}.values())  # the app has one input image for a text
         self.prompts = [prompt.text for prompt in prompts]
+        self._has_input_images = any(prompt.input_images for prompt in prompts)
         self.held_out_prompts = self.prompts
         labels = label_spellings(prompts)
         if len(set(labels)) > 1:
@@ -82,6 +84,10 @@ class Arena:
         self._rng = secrets.SystemRandom()
         # In turns, because a comparison is as certain as the number of its prompts allows.
         self._comparison_order = cycle(self._rng.sample(self.comparison_prompts, len(self.comparison_prompts)))
+
+    def build_prompt(self, text: str) -> Prompt:
+        """Build a prompt, which has input images only if the arena's prompts do."""
+        return self.models.build_prompt(text) if self._has_input_images else Prompt(text=text)
 
     @property
     def is_blind_test(self) -> bool:
@@ -150,9 +156,6 @@ class Arena:
     def generate_pair(self, on_status: StatusFn = ignore_status) -> Pair:
         """Generate a pair for a random prompt.
 
-        Args:
-            on_status: called with the progress.
-
         Returns:
             Two images from `current_model` with different seeds, or from two models with the same seed. Two models
             are only compared on `comparison_prompts`. The prompt has the triggers of both.
@@ -170,11 +173,12 @@ class Arena:
             tasks = [(self.current_model, seeds)]
         loras = [name for model, _ in tasks for name, _ in model.weights]
         prompt = self.models.add_triggers(prompt, sorted(loras), self.prompts.index(prompt))
+        generate = partial(self.models.generate, cache=False, with_input_images=self._has_input_images)
         sides = []
         with self.models.device_queue.acquire(on_status):
             for index, (model, model_seeds) in enumerate(tasks):
                 progress = make_progress_callback(on_status, "the next pair", index, len(tasks))
-                images = self.models.generate(model, prompt, model_seeds, self.settings, progress=progress, cache=False)
+                images = generate(model, prompt, model_seeds, self.settings, progress=progress)
                 model_id = self.models.compute_id(model)
                 for image in images:
                     sides.append(PairSide(model=model_id, seed=image.sample.seed, scores=image.scores, png=image.png))

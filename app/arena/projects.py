@@ -27,6 +27,8 @@ class ProjectSetup(BaseConfig):
     """None until the model is first loaded. The project then also gets default prompts, if it has none."""
     ranks_loras: bool = True
     """Whether some pairs compare all LoRAs of the model, until the project has its own. Those of 0.9.0 all do."""
+    has_input_images: bool = True
+    """Whether its prompts get input images, if the loaded model has any. See `ModelManager.build_prompt`."""
 
 
 @dataclass(frozen=True, kw_only=True)

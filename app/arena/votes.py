@@ -28,7 +28,8 @@ MAX_OPEN_PAIRS = 500  # pairs to keep without a vote; older ones are deleted
 
 UNKNOWN_PAIR_MESSAGE = "this pair is unknown or has expired; vote on the next one"
 
-PAIR_QUERY = "SELECT prompt, left_model, right_model, left_scores, right_scores FROM pairs WHERE token = ?"
+PAIR_COLUMNS = "prompt, left_model, right_model, left_scores, right_scores"
+PAIR_QUERY = f"SELECT {PAIR_COLUMNS} FROM pairs WHERE token = ?"
 EXPORT_SCHEMA = pa.schema(
     {
         "caption": pa.string(),
@@ -106,17 +107,7 @@ class VoteStore:
         self._cache: dict[tuple[str, str, str], Vote | None] = {}  # None for votes on other projects
 
     def issue(self, prompt: str, left: PairSide, right: PairSide, settings: Mapping[str, object]) -> Pair:
-        """Store a pair for voting, and delete the oldest pairs without a vote beyond `MAX_OPEN_PAIRS`.
-
-        Args:
-            prompt: the prompt of both images.
-            left: the left image.
-            right: the right image.
-            settings: the sampling settings, which must be JSON-serializable.
-
-        Returns:
-            The pair, with an unguessable token.
-        """
+        """Store a pair under an unguessable token, and delete the oldest without a vote beyond `MAX_OPEN_PAIRS`."""
         pair = Pair(token=secrets.token_urlsafe(18), prompt=prompt, left=left, right=right)
         row: dict[str, object] = {"token": pair.token, "issued": time.time(), "project": self.project}
         row |= {"prompt": prompt, "settings": json.dumps(dict(settings))}
@@ -171,14 +162,11 @@ class VoteStore:
         """Return the last vote that was cast in a browser, under any name."""
         with self._database.transaction() as connection:
             row = connection.execute(
-                "SELECT token, rater, choice FROM votes CROSS JOIN pairs USING (token) "
+                f"SELECT token, rater, choice, {PAIR_COLUMNS} FROM votes CROSS JOIN pairs USING (token) "
                 "WHERE browser = ? AND project = ? ORDER BY votes.rowid DESC LIMIT 1",
                 (browser, self.project),
             ).fetchone()
-            if row is None:
-                return None
-            pair = connection.execute(PAIR_QUERY, (row["token"],)).fetchone()
-        return _parse_vote(pair, row["choice"], row["token"], row["rater"])
+        return _parse_vote(row, row["choice"], row["token"], row["rater"]) if row else None
 
     def delete(self, vote: Vote) -> None:
         """Delete a vote. Its pair is then open to its rater again."""
@@ -186,16 +174,7 @@ class VoteStore:
             connection.execute("DELETE FROM votes WHERE token = ? AND rater = ?", (vote.token, vote.rater))
 
     def record(self, token: str, choice: str, rater: str = "", browser: str | None = None) -> Vote:
-        """Store a vote. Repeating the same vote has no effect.
-
-        Args:
-            token: the token of the pair.
-            choice: one of `CHOICES`.
-            rater: the rater's name, or empty for an anonymous vote.
-            browser: the id of the browser, which can undo the vote.
-
-        Returns:
-            The vote, which reveals the models and scores.
+        """Store a vote, which `browser` can undo, and return it with its models. Repeating it has no effect.
 
         Raises:
             InvalidVoteError: the token or the choice is unknown, or this rater already voted differently.

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import io
 import logging
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
 from PIL import Image
 
 from raftdiff.app.archive import to_data_url
-from raftdiff.app.arena.leaderboard import compute_agreements, compute_consensus, compute_standings, get_display_names
+from raftdiff.app.arena.agreement import compute_agreements, compute_consensus
+from raftdiff.app.arena.leaderboard import compute_standings
 from raftdiff.app.arena.votes import Pair, Vote
 from raftdiff.app.comparison import find_best_by_reward
 from raftdiff.app.messages import format_error, hide_paths, reword
@@ -83,6 +85,18 @@ def render_leaderboard(votes: Sequence[Vote], reference: str | None, penalties: 
         agreements=compute_agreements(votes, penalties),
         raters=compute_consensus(votes),
     )
+
+
+def get_display_names(models: Sequence[str]) -> dict[str, str]:
+    """Strip the hash from ids of the form `name@hash`, unless that would make them ambiguous.
+
+    Example:
+        >>> get_display_names(["base@1f00fe3b", "demo@92d5b0dc", "demo@0a1b2c3d"])
+        {'base@1f00fe3b': 'base', 'demo@92d5b0dc': 'demo@92d5b0dc', 'demo@0a1b2c3d': 'demo@0a1b2c3d'}
+    """
+    names = {model: model.rpartition("@")[0] or model for model in models}
+    counts = Counter(names.values())
+    return {model: name if counts[name] == 1 else model for model, name in names.items()}
 
 
 def _view_png(png: bytes) -> SampleView:

@@ -194,7 +194,7 @@ class VoteTab:
                 hint = "When the run has finished, click any vote button to continue."
                 yield progress | {self.pair: pages.render_placeholder("Waiting for the training run", str(error), hint)}
                 return
-        yield progress | {self.pair: pages.render_pair(pair, arena.models.build_prompt(pair.prompt))}
+        yield progress | {self.pair: pages.render_pair(pair, arena.build_prompt(pair.prompt))}
 
     def _train(self, project_id: str) -> str:
         project = self.voting.projects.get(project_id)

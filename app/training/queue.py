@@ -32,7 +32,7 @@ import psutil
 import torch
 from filelock import BaseFileLock, FileLock
 
-from raftdiff.app.runs import RunIndex, get_mtime
+from raftdiff.app.runs import RunIndex, find_free_name, get_mtime
 from raftdiff.config.loading import dump_config
 from raftdiff.config.schema import RunConfig, check_folder_name
 from raftdiff.core.errors import ConfigError
@@ -81,12 +81,7 @@ class QueuedRun:
 
 
 class TrainingQueue:
-    """Queues, starts and stops training runs.
-
-    Args:
-        runs: the folder that contains the runs.
-        devices: the devices to train on, in order of preference.
-    """
+    """Queues, starts and stops the runs in the folder `runs`. `devices` are in order of preference."""
 
     def __init__(self, runs: Path, devices: Sequence[str]):
         self.runs = runs
@@ -155,12 +150,7 @@ class TrainingQueue:
 
     def make_unique_name(self, name: str) -> str:
         """Return `name`, with a suffix such as `-2` if a run already has it."""
-        candidate = name
-        suffix = 2
-        while (self.runs / candidate).exists() or (self.folder / candidate).exists():
-            candidate = f"{name}-{suffix}"
-            suffix += 1
-        return candidate
+        return find_free_name(name, lambda each: (self.runs / each).exists() or (self.folder / each).exists())
 
     def add(self, config: RunConfig) -> None:
         """Queue a new run.

@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 Goal = Literal["reward", "votes", "photos"]
 """What a run learns from."""
 DEFAULT_PRESETS = {"reward": "sdxl-taste", "votes": "sdxl-votes", "photos": "sdxl-like"}  # for models that have none
-MODEL_FILES = ("path", "config", "vae", "text_encoders", "revision", "variant")  # all that is taken from an earlier run
+MODEL_FILES = ("path", "config", "revision", "variant")  # all that is taken from an earlier run
 HUB_ID = re.compile(r"\w[\w.-]*/\w[\w.-]*")
 
 

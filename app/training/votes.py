@@ -80,7 +80,7 @@ def _choose_prompt_settings(arena: Arena, template: RunConfig) -> dict[str, obje
     """Return the settings with which a run samples the arena's prompts, and is evaluated on the held-out ones."""
 
     def serialize(texts: Sequence[str]) -> str | list[str]:
-        prompts = [arena.models.build_prompt(text) for text in texts]
+        prompts = [arena.build_prompt(text) for text in texts]
         return serialize_source(prompts) if any(prompt.input_images for prompt in prompts) else list(texts)
 
     held_out = arena.held_out_prompts

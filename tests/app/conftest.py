@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from support.timeouts import HANG_TIMEOUT_S
-from support.tiny_app import wait_until_idle
+from support.tiny_app import RestartableApp, wait_until_idle
 
 WIDE = {"width": 1280, "height": 800}
 # Gradio logs the first for each upload, and the others for the calls that a reload ends.
@@ -25,6 +25,13 @@ def idle_apps() -> Iterator[None]:
     """Let an app that several tests share finish the requests of one before the next begins."""
     yield
     wait_until_idle()
+
+
+@pytest.fixture(scope="module")
+def app(runs) -> Iterator[RestartableApp]:
+    """One app for a file of tests, on its fixture `runs` and the model beside them."""
+    with RestartableApp(runs, base=str(runs.parent / "model")) as app:
+        yield app
 
 
 @pytest.fixture(scope="module")

@@ -41,6 +41,7 @@ from support.browser import (
     read_columns,
     set_number,
     slow_generation,
+    upload_photos,
     vote,
 )
 from support.data import make_data_config
@@ -420,10 +421,7 @@ def test_journey_stays_under_the_prefix_of_a_proxy(runs, visit, no_estimate, mon
         assert zipfile.is_zipfile(io.BytesIO(download(page.locator("#rd-archive"))[1]))
 
         open_tab(page, "New LoRA")
-        page.get_by_role("radio", name="My photos").click()
-        for color in ("red", "blue"):
-            Image.new("RGB", (36, 64), color).save(tmp_path / f"{color}.png")
-        page.locator("#rd-liked input[type=file]").set_input_files(sorted(tmp_path.glob("*.png")))
+        upload_photos(page, tmp_path, 2)
         expect(page.locator("#rd-photos img")).to_have_count(2)
         links = page.eval_on_selector_all("a[href]", "links => links.map(link => link.href)")
         assert [link for link in links if not link.startswith(url)] == []

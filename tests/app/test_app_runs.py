@@ -532,11 +532,13 @@ def test_upload_that_does_not_fit_is_not_kept(tab, tmp_path):
 def test_project_without_a_form_takes_from_a_run_only_if_the_options_name_it(copied_runs, runs, names_lora):
     loras = [str(copied_runs.folder / "first")] if names_lora else []
     workspace = Workspace(AppConfig(runs=copied_runs.folder, base=str(runs.parent / "model"), loras=loras), "cpu")
+    loaded = workspace.load()
     voting = Voting(workspace, ConfigTemplates(workspace.config, workspace.model))
     arena = voting.open(voting.find_latest())
     assert ("a red circle" in arena.prompts) == names_lora
     assert arena.settings.steps == (2 if names_lora else 20)
     assert arena.ranks_loras == names_lora
+    assert arena.models is loaded
 
 
 @pytest.mark.parametrize("has_base_lora", [False, True])
@@ -555,6 +557,32 @@ def test_options_of_a_model_stay_with_the_run_that_has_them(copied_runs, runs, h
     workspace.select(config)  # as “Try it” does
     assert workspace.load().model == changed
     assert voting.open(project).models.model == plain
+
+
+@pytest.mark.parametrize("has_form", [False, True])
+@pytest.mark.parametrize("setting", ["vae", "text_encoders", "quantization"])
+def test_new_project_takes_no_component_or_quantization_of_a_run(copied_runs, runs, setting, has_form):
+    plain = ModelConfig(path=str(runs.parent / "model"))
+    values = {
+        "vae": f"{plain.path}/vae",
+        "text_encoders": {"text_encoder": f"{plain.path}/text_encoder"},
+        "quantization": "fp8",
+    }
+    changed = plain.model_copy(update={setting: values[setting]})
+    config = copied_runs.open("first").config.model_copy(update={"model": changed})
+    for file in (config.paths.config, config.paths.given_config):
+        file.write_text(dump_saved_config(config))
+
+    def start_app() -> Voting:
+        workspace = Workspace(AppConfig(runs=copied_runs.folder, base=plain.path), "cpu")
+        assert workspace.model == changed
+        return Voting(workspace, ConfigTemplates(workspace.config, workspace.model))
+
+    voting = start_app()
+    template = voting.templates.find("votes", plain.path)
+    project = voting.start("taste", template, ["a"], ImageSettings()) if has_form else voting.find_latest()
+    assert voting.open(project).models.model == plain
+    assert start_app().find_latest().id == project.id
 
 
 @pytest.mark.parametrize(("trigger", "prompt"), [(True, "zwx dog, at sea"), (False, "at sea")])

@@ -5,13 +5,11 @@ from __future__ import annotations
 import re
 import shutil
 import tarfile
-from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 import torch
-from PIL import Image
 
 from raftdiff.app.arena.votes import PairSide
 from raftdiff.app.runs import RunIndex
@@ -28,7 +26,10 @@ from support.browser import (
     set_number,
     slow_generation,
     start_project,
+    upload_lora,
+    upload_photos,
     vote,
+    wait_for_draft,
 )
 from support.tiny_app import (
     WAIT_FOR_STOP,
@@ -60,12 +61,6 @@ def runs(tmp_path_factory) -> Path:
     with tarfile.open(Path(__file__).parents[1] / "releases" / "0.8.0.tar.xz") as archive:
         (folder / "runs" / "votes.sqlite").write_bytes(archive.extractfile("./votes.sqlite").read())
     return folder / "runs"
-
-
-@pytest.fixture(scope="module")
-def app(runs) -> Iterator[RestartableApp]:
-    with RestartableApp(runs, base=str(runs.parent / "model")) as app:
-        yield app
 
 
 # ------------------------------------------------------------------------------------------------ votes
@@ -302,9 +297,7 @@ def test_sliders_images_and_url_agree(app, visit, tmp_path):
     check("0.95")
     page.locator("#rd-weight-0 input[type=number]").press("ArrowDown")
     check("0.9")
-    page.click("#rd-add-lora button")
-    page.locator("#rd-add-lora input[type=file]").set_input_files(write_lokr(tmp_path / "my lokr.safetensors"))
-    expect(page).to_have_url(re.compile("lora=my.lokr"))
+    upload_lora(page, write_lokr(tmp_path / "my lokr.safetensors"))
     check("0.9")
     images = read_images(page)
     assert images[3] != images[0]
@@ -359,16 +352,12 @@ def test_gallery_follows_new_images_and_restores_a_deleted_favorite(app, visit):
 @pytest.mark.slow
 def test_draft_belongs_to_its_browser_and_errors_name_its_fields(app, runs, visit, tmp_path):
     page = visit(f"{app.url}?tab=start")
-    page.get_by_role("radio", name="My photos").click()
-    for color in ("red", "blue"):
-        Image.new("RGB", (36, 64), color).save(tmp_path / f"{color}.png")
-    page.locator("#rd-liked input[type=file]").set_input_files(sorted(tmp_path.glob("*.png")))
+    upload_photos(page, tmp_path, 2)
     expand_section(page, "#rd-advanced")
     page.get_by_role("textbox", name="Training steps per round").fill("few")
     expect(page.locator("#rd-plan")).to_contain_text("Training steps per round: enter a whole number")
     page.locator("#rd-photos textarea").first.fill("still typing")
-    while not any("still typing" in file.read_text() for file in runs.glob(".drafts/*/*.json")):
-        page.wait_for_timeout(100)
+    wait_for_draft(page, runs, "still typing")
     page.reload()
     expect(page.locator("#rd-photos textarea").first).to_have_value("still typing")
     expect(page.locator("#rd-advanced button").first).to_contain_text("Training steps per round: few")

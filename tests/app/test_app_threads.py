@@ -56,9 +56,9 @@ def test_models_are_built_under_one_lock(runs, tmp_path, monkeypatch, built):
         return [0.0] * len(images)
 
     workspace = Workspace(AppConfig(runs=runs, base=str(runs.parent / "model")), "cpu")
-    models = workspace.load()
     voting = Voting(workspace, ConfigTemplates(workspace.config, workspace.model))
     arena = voting.open(voting.find_latest())
+    models = arena.models
     mix = make_record(workspace, ComparisonSettings(prompts=["a"], mix={"first": 0.5, "second": 0.5}))
     dino = str(save_tiny_dino(tmp_path / "dino"))
     monkeypatch.setattr("raftdiff.app.training.votes.VOTE_ENCODER", dino)

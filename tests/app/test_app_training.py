@@ -179,13 +179,16 @@ def test_advice_names_the_controls_of_the_page(advice, is_from_votes, expected):
     assert expected in reword_advice(advice, is_from_votes=is_from_votes, buttons=["improve"])
 
 
+NO_GAIN = "To learn more, read “No gain” in recipe.md, in the docs folder of raftdiff."
+
+
 @pytest.mark.parametrize(
     ("buttons", "expected"),
     [
-        (["improve"], "Continue it with “Keep improving”."),
+        (["improve"], "Continue it with “Keep improving”. " + NO_GAIN),
         (["resume"], "The run has not finished, so this may still change: click “Resume”."),
         (["stop"], ""),
-        ([], "Continue it with `raftdiff resume a`."),
+        ([], "Continue it with `raftdiff resume a`. " + NO_GAIN),
     ],
 )
 def test_advice_names_only_buttons_that_the_page_has(buttons, expected):
@@ -197,11 +200,11 @@ def test_advice_names_only_buttons_that_the_page_has(buttons, expected):
     ("message", "expected"),
     [
         ("runs/.training/a/votes.parquet: 1 tie", "votes.parquet: 1 tie"),
-        ("in other prompts too (docs/example-images.md#other-prompts).", "in other prompts too."),
-        ("it has no examples; docs/data.md shows the forms", "it has no examples"),
+        ("It gains nothing (docs/recipe.md#no-gain), so far.", f"It gains nothing, so far. {NO_GAIN}"),
+        ("it has no examples; docs/data.md shows the forms", "it has no examples; docs/data.md shows the forms"),
     ],
 )
-def test_messages_name_no_internal_folder_and_no_file_of_the_manual(message, expected):
+def test_messages_name_no_internal_folder_and_cite_the_manual_in_sentences(message, expected):
     assert reword(message) == expected
 
 

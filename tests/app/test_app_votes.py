@@ -16,19 +16,13 @@ import pytest
 import yaml
 from safetensors.torch import load_file
 
+from raftdiff.app.arena.agreement import compute_agreements, krippendorff_alpha
 from raftdiff.app.arena.arena import NUM_BLIND_VOTES, Arena
 from raftdiff.app.arena.blind_votes import estimate_missing_votes, is_preferred, tally_votes
-from raftdiff.app.arena.leaderboard import (
-    ELO_SCALE,
-    compute_agreements,
-    compute_information_gain,
-    compute_standings,
-    fit_bradley_terry,
-    get_display_names,
-    krippendorff_alpha,
-)
+from raftdiff.app.arena.leaderboard import ELO_SCALE, compute_information_gain, compute_standings, fit_bradley_terry
 from raftdiff.app.arena.votes import CHOICES, MAX_OPEN_PAIRS, InvalidVoteError, PairSide, Vote, VoteStore
 from raftdiff.app.models import ImageSettings, LoraFile, ModelManager
+from raftdiff.app.tabs.pages import get_display_names
 from raftdiff.app.training.votes import check_votes, describe_blind_test
 from raftdiff.assembly.build import build
 from raftdiff.config.loading import load_config

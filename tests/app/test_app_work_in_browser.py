@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import base64
+import io
 import re
 import shutil
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
+import torch
 from PIL import Image
 
+import raftdiff
 from raftdiff.app.gallery import Gallery
 from raftdiff.app.runs import RunIndex
 from raftdiff.app.training.queue import TrainingQueue
+from raftdiff.config.loading import dump_saved_config
 from raftdiff.core.types import BlindTest
 from raftdiff.data.prompts import load_prompts
 from raftdiff.workflows.blind_votes import record_blind_test
@@ -29,9 +34,13 @@ from support.browser import (
     read_images,
     set_number,
     start_project,
+    upload_lora,
+    upload_photos,
     vote,
+    wait_for_draft,
 )
 from support.tiny_app import RestartableApp, make_run, open_votes, replace_processes, save_model, write_lora
+from support.tiny_runs import make_tiny_pipeline
 
 pytestmark = [pytest.mark.app, pytest.mark.usefixtures("no_estimate")]
 
@@ -48,34 +57,13 @@ def runs(tmp_path_factory) -> Path:
     return folder / "runs"
 
 
-@pytest.fixture(scope="module")
-def app(runs) -> Iterator[RestartableApp]:
-    with RestartableApp(runs, base=str(runs.parent / "model")) as app:
-        yield app
-
-
-def wait_for_draft(page: Any, runs: Path, text: str) -> None:
-    while not any(text in file.read_text(encoding="utf-8") for file in runs.glob(".drafts/*/*.json")):
-        page.wait_for_timeout(100)
-
-
-def upload_lora(page: Any, file: Path) -> None:
-    if not page.locator("#rd-add-lora input[type=file]").count():
-        page.click("#rd-add-lora button")
-    page.locator("#rd-add-lora input[type=file]").set_input_files(file)
-    expect(page).to_have_url(re.compile(f"lora={file.stem}"))
-
-
 # ------------------------------------------------------------------------------------------------ tabs
 
 
 def test_second_tab_keeps_its_photos_and_captions(app, runs, visit, tmp_path):
     first = visit(f"{app.url}?tab=start")
     second = visit(first.url, beside=first)
-    second.get_by_role("radio", name="My photos").click()
-    for index in range(12):
-        Image.new("RGB", (36, 64), (20 * index, 0, 0)).save(tmp_path / f"{index}.png")
-    second.locator("#rd-liked input[type=file]").set_input_files(sorted(tmp_path.glob("*.png")))
+    upload_photos(second, tmp_path, 12)
     second.locator("#rd-photos textarea").first.fill("my caption")
     wait_for_draft(second, runs, "my caption")
     first.get_by_role("radio", name="A reward").click()
@@ -170,6 +158,23 @@ def test_project_takes_nothing_from_other_runs_and_names_its_missing_download(ap
     [cast] = open_votes(runs, "plain").all()
     assert cast.prompt in prompts
     assert cast.left == cast.right
+
+
+@pytest.mark.slow
+def test_project_does_not_take_the_vae_of_the_newest_run(runs, visit, tmp_path):
+    model = str(runs.parent / "model")
+    shutil.copytree(runs / "first", tmp_path / "first")
+    config = RunIndex(tmp_path).open("first").config
+    changed = config.model.model_copy(update={"vae": str(save_model(tmp_path / "other") / "vae")})
+    config.paths.config.write_text(dump_saved_config(config.model_copy(update={"model": changed})))
+    with RestartableApp(tmp_path, base=model) as app, visit(app.url) as page:
+        assert app.workspace.load().model.vae
+        start_project(page, "plain")
+        assert app.workspace.load().model.vae is None
+        page.goto(f"{app.url}?tab=start")
+        app.restart(page)
+        open_tab(page, "Vote")
+        expect(page.locator("#rd-projects [aria-current=true]")).to_contain_text("plain")
 
 
 @pytest.mark.slow
@@ -270,6 +275,29 @@ def test_uploads_stay_listed_under_each_name_and_the_grid_takes_the_first_listed
     expect(page.locator("#rd-loras label")).to_have_text(["first", "mine", "renamed"])
 
 
+def test_downloaded_mix_gives_the_image_that_is_shown(runs, visit, tmp_path):
+    loras = [str(write_lora(tmp_path / name, seed)) for seed, name in enumerate(("one", "two"))]
+    link = "?prompt=a&lora=one&lora=two&steps=2&guidance=1"
+    base = str(runs.parent / "model")
+    with RestartableApp(tmp_path / "runs", base=base, loras=loras) as app, visit(app.url + link) as page:
+        generate(page, "a red circle", "3")
+        set_number(page, "#rd-weight-0", "0.5")
+        expect(page).to_have_url(re.compile("strengths=0.5"))
+        page.locator("#rd-use-mix input").check()
+        with page.expect_download() as download:
+            page.get_by_role("link", name="Download mix").click()
+        file = tmp_path / download.value.suggested_filename
+        download.value.save_as(file)
+        shown = [Image.open(io.BytesIO(base64.b64decode(url.partition(",")[2]))) for url in read_images(page)]
+    pipeline = make_tiny_pipeline()
+    raftdiff.load_lora(pipeline, file)
+    generator = [torch.Generator().manual_seed(3)]
+    [image] = pipeline(prompt=["a red circle"], num_inference_steps=2, guidance_scale=1, generator=generator).images
+    *of_others, of_mix = (np.abs(np.asarray(each, int) - np.asarray(image, int)).mean() for each in shown)
+    assert len(of_others) == 3
+    assert of_mix < min(of_others) / 5  # the file has half precision
+
+
 # ------------------------------------------------------------------------------------------------ sentences
 
 
@@ -288,6 +316,20 @@ def test_page_of_a_lora_has_sentences_that_fit_it(app, runs, visit):
     page.get_by_role("link", name="first").click()
     expect(page.locator("#rd-lora .lead")).to_contain_text("because you preferred it in blind votes")
     expect(page.locator("#rd-lora .lead")).not_to_contain_text("did not clearly change")
+
+
+@pytest.mark.slow
+def test_page_of_a_lora_says_that_lower_was_the_aim(visit, tmp_path):
+    rewards = [{"name": "image-stats", "label": "brightness", "weight": -1, "options": {"metric": "brightness"}}]
+    model = save_model(tmp_path / "model")
+    prompts = {"source": [f"shape {index}" for index in range(16)]}
+    evaluation = {"prompts": [f"form {index}" for index in range(16)], "seeds_per_prompt": 1, "max_final_seeds": 1}
+    make_run(
+        tmp_path, "darker", model, rewards=rewards, prompts=prompts, evaluation=evaluation, algorithm="reward-gradient"
+    )
+    with RestartableApp(tmp_path, base=str(model)) as app, visit(f"{app.url}?tab=lora&run=darker") as page:
+        expect(page.locator("#rd-state")).to_have_text("finished")
+        assert re.search(r"brightness \([\d.]+ to [\d.]+; the aim is to lower it\)", page.inner_text("#rd-tab-lora"))
 
 
 @pytest.mark.slow

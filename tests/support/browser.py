@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import pytest
 from diffusers import UNet2DConditionModel
+from PIL import Image
 from torch.nn.modules.module import register_module_forward_pre_hook
 
 from support.timeouts import HANG_TIMEOUT_S
@@ -97,6 +100,26 @@ def start_project(page: Any, name: str, steps: str = "2") -> None:
     page.click("#rd-begin")
     expect(page.locator("#rd-projects [aria-current=true]")).to_contain_text(name)
     expect(page.locator("#rd-pair img")).to_have_count(2)
+
+
+def wait_for_draft(page: Any, runs: Path, text: str) -> None:
+    while not any(text in file.read_text(encoding="utf-8") for file in runs.glob(".drafts/*/*.json")):
+        page.wait_for_timeout(100)
+
+
+def upload_lora(page: Any, file: Path) -> None:
+    if not page.locator("#rd-add-lora input[type=file]").count():
+        page.click("#rd-add-lora button")
+    page.locator("#rd-add-lora input[type=file]").set_input_files(file)
+    expect(page).to_have_url(re.compile("lora=" + file.stem.replace(" ", ".")))
+
+
+def upload_photos(page: Any, folder: Path, count: int) -> None:
+    page.get_by_role("radio", name="My photos").click()
+    files = [folder / f"{index}.png" for index in range(count)]
+    for index, file in enumerate(files):
+        Image.new("RGB", (36, 64), (255 * index // count, 0, 0)).save(file)
+    page.locator("#rd-liked input[type=file]").set_input_files(files)
 
 
 def read_images(page: Any) -> list[str]:

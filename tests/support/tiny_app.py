@@ -67,8 +67,7 @@ def run_config(runs: Path, name: str, model: Path, **settings: Any) -> RunConfig
         runs,
         name=name,
         model={"path": str(model)},
-        rewards=REWARDS,
-        **{"evaluation": {"seeds_per_prompt": 1, "held_out_rewards": HELD_OUT}} | settings,
+        **{"rewards": REWARDS, "evaluation": {"seeds_per_prompt": 1, "held_out_rewards": HELD_OUT}} | settings,
     )
 
 

@@ -16,13 +16,13 @@ import pytest
 from diffusers import DiffusionPipeline
 
 import raftdiff
-from raftdiff.app.runs import RunFolder
 from raftdiff.app.server import AppConfig, start
 from raftdiff.app.training.queue import TrainingQueue
 from raftdiff.cli.doctor.probes import probe_packages
 from raftdiff.config.loading import dump_config, parse_config
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.registry import model_path
+from raftdiff.storage.lock import is_locked
 from support.cli import run_cli
 
 pytestmark = pytest.mark.windows
@@ -57,7 +57,7 @@ def test_killed_run_resumes_to_the_same_lora_and_exports_it(tmp_path):
         with subprocess.Popen(command, stdout=output, stderr=output) as process:
             wait_until(lambda: killed.paths.round_lora(2).exists() or process.poll() is not None)
             assert process.poll() is None, (tmp_path / "output.txt").read_text(encoding="utf-8")
-            assert RunFolder(killed.folder, "killed").is_training
+            assert is_locked(killed.paths.lock)
             for child in psutil.Process(process.pid).children(recursive=True):  # a venv's python.exe is a launcher
                 child.kill()
             process.kill()

@@ -36,9 +36,9 @@ def _replace(owner: object, name: str, value: object) -> Switch:
 SWITCHES = {
     "nothing": Switch(),
     "penalty": Switch(settings=("algorithm.options.kl_weight=0",)),
-    "gain": _replace(penalties, "DRIFT_PER_GAIN", 0.0),
+    "gain": _replace(penalties, "MAX_GAIN", 0.0),
     "saturation": _replace(penalties, "MAX_SATURATION", 1.0),
-    "correlation": _replace(penalties, "STRONG_CORRELATION", math.inf),
+    "correlation": _replace(penalties, "CORRELATION_WEIGHT", 0.0),
     "kfac": Switch(settings=("training.optimizer=adamw",)),
     "damping": _replace(natural_gradient, "LAYER_DAMPING", 0.0),
     "high-noise": _replace(natural_gradient, "MIN_TRAINED_QUANTILE", 0.0),

@@ -1,9 +1,9 @@
 """What is subtracted from the rewards before the samples are ranked (docs/recipe.md#staying-near-the-base-model).
 
 RAFT ranks by r - beta log(p / p_reference) (arXiv 2304.06767, section 3.3). The scale of an image's estimated log-ratio
-depends on the model, so only its standard score within the prompt is used:
+depends on the model, so only its standard score z within the prompt is used:
 
-    penalty = kl_weight * distance * max(saturation, correlation / 0.25) * std(r) * standard score of the log-ratio
+    penalty = kl_weight * max(saturation * distance, 0.8 * correlation * gain) * std(r) * z(log-ratio)
     distance = max(total drift, 0.2 * gain)
 
 The penalty starts at 0, which lets a weak signal through, and grows until it balances the reward.
@@ -13,7 +13,8 @@ The penalty starts at 0, which lets a weak signal through, and grows until it ba
 - The saturation is the first round's std of the scores over the present one. Once most images are good, a step would
   otherwise be spent on the small differences that are left, until all images have one pose.
 - The correlation is that of the reward with the log-ratio. It is high for a reward that is easy to raise, which would
-  otherwise pull the model much further than one that is hard to raise.
+  otherwise pull the model much further than one that is hard to raise. It counts with the gain and not with the total
+  drift, most of which is the noise of the steps.
 
 Tensors are [P, K], for the K samples of each of P prompts, in float64. NaN marks a missing value.
 """
@@ -32,8 +33,8 @@ from torch.nn.utils.rnn import pad_sequence
 from raftdiff.core.types import Group, ScoredSample
 from raftdiff.functional.selection import reward_key
 
-STRONG_CORRELATION = 0.25  # from here on, the default penalty balances every reward at a total drift of 0.25 / 0.6
-DRIFT_PER_GAIN = 0.2  # that drift then equals a gain of 2.1, which is about what the best of 32 samples has
+DRIFT_PER_GAIN = 0.2
+CORRELATION_WEIGHT = 0.8  # the default penalty then balances every reward at a gain of 2.1, that of the best of 32
 # So that an outlier in the first round does not stop a run.
 MAX_SATURATION = 4.0
 MAX_GAIN = 4.0
@@ -134,7 +135,7 @@ def penalize_log_ratios(
     """Add the KL penalty of each sample. Without a total drift, the log-ratios are taken as they are, in nats.
 
     Returns:
-        The groups, and for images the factors as metrics. `kl_penalty` is their product, in stds of the reward.
+        The groups, and for images the factors as metrics. `kl_penalty` is the resulting weight, in stds of the reward.
     """
     log_ratio_PK = _tabulate(groups, lambda scored: scored.log_ratio)
     if total_drift is None:
@@ -146,7 +147,8 @@ def penalize_log_ratios(
     reward_PK = _center(_tabulate(groups, reward_key))
     score_PK = _standardize(log_ratio_PK)
     correlation = float((_standardize(reward_PK) * score_PK).nanmean().nan_to_num())
-    weight = kl_weight * max(total_drift, DRIFT_PER_GAIN * gain) * max(saturation, correlation / STRONG_CORRELATION)
+    distance = max(total_drift, DRIFT_PER_GAIN * gain)
+    weight = kl_weight * max(saturation * distance, CORRELATION_WEIGHT * correlation * gain)
     groups = _add_penalties(groups, weight * _compute_rms(reward_PK) * score_PK)
     return groups, {"gain": gain, "saturation": saturation, "correlation": correlation, "kl_penalty": weight}
 

@@ -61,12 +61,22 @@ def test_penalty_of_images_is_in_the_spread_of_the_reward_and_grows_with_the_dri
     assert metrics == pytest.approx({"gain": 0, "saturation": 1, "correlation": -1, "kl_penalty": 0.15})
 
 
-@pytest.mark.parametrize("correlation", [0.25, 0.7, 1.0])
-def test_penalty_balances_every_strong_reward_at_the_same_drift(correlation):
+def make_correlated_round(correlation, gain):
+    """Return a first round, and one whose rewards have risen by `gain` stds and are correlated with the log-ratios."""
     log_ratios = np.array([1, 1, -1, -1])
     rewards = correlation * log_ratios + (1 - correlation**2) ** 0.5 * np.array([1, -1, 1, -1])
-    [group], _ = penalize([make_group(r=rewards, log_ratios=list(log_ratios))], kl_weight=0.6, total_drift=5 / 12)
-    assert np.dot([reward_key(scored) for scored in group.samples], log_ratios) == pytest.approx(0)
+    return [make_group(r=rewards)], [make_group(r=rewards + gain, log_ratios=list(log_ratios))]
+
+
+@pytest.mark.parametrize("correlation", [0.25, 0.7, 1.0])
+def test_penalty_balances_every_strong_reward_at_the_same_gain(correlation):
+    [group], _ = penalize(*make_correlated_round(correlation, gain=25 / 12), kl_weight=0.6, total_drift=0.1)
+    assert np.dot([reward_key(scored) for scored in group.samples], [1, 1, -1, -1]) == pytest.approx(0)
+
+
+def test_drift_of_noise_does_not_stop_a_strong_reward_that_has_gained_little():
+    _, metrics = penalize(*make_correlated_round(0.7, gain=0.5), kl_weight=0.6, total_drift=0.5)
+    assert metrics["kl_penalty"] == pytest.approx(0.3)
 
 
 def test_penalty_grows_with_the_saturation():

@@ -103,14 +103,14 @@ def _after_step(
     """Show the progress, save a checkpoint if one is due, and stop if a process was asked to."""
     config = context.config
     save_every = config.training.save_every_steps
-    context.display.advance(1, metrics)
-    # All processes must agree to stop: one that continued alone would wait for the others forever.
-    should_stop = any_process(context.accelerator, bool(context.stop))
+    has_checkpoint_each_round = count_rounds_per_checkpoint(config, run.algorithm) == 1
     # An evaluation or previews may follow the last step of a block, and a stop during them must not repeat it.
     is_evaluated = round % config.evaluation.every == 0 or round == config.rounds
     is_block_end = is_last and ends_block(config, run.algorithm, round, is_evaluated) and context.resume_step is None
-    is_due = should_stop or is_block_end or (save_every and step % save_every == 0)
-    if is_due and count_rounds_per_checkpoint(config, run.algorithm) == 1:  # small rounds are trained again instead
+    context.display.advance(1, metrics)
+    # All processes must agree to stop: one that continued alone would wait for the others forever.
+    should_stop = any_process(context.accelerator, bool(context.stop))
+    if is_block_end or (should_stop and has_checkpoint_each_round) or (save_every and step % save_every == 0):
         save_checkpoint(run, context, round - 1, step, reports)
     if should_stop:
         context.wait_for_everyone()

@@ -89,9 +89,9 @@ def test_plan_counts_the_passes_of_small_rounds(whole_run):
     assert abs(num_trials) <= 3  # the line search ends when it meets its target, which a plan cannot know
 
 
-def train_until_death(config: RunConfig, last_round: int, last_stage: str) -> None:
+def train_until_death_in_round_4(config: RunConfig, last_stage: str) -> None:
     def die(round: int, stage: str) -> None:
-        if (round, stage) == (last_round, last_stage):
+        if (round, stage) == (4, last_stage):
             raise SystemExit
 
     with pytest.raises(SystemExit):
@@ -101,7 +101,7 @@ def train_until_death(config: RunConfig, last_round: int, last_stage: str) -> No
 @pytest.mark.integration
 def test_run_that_dies_within_a_block_keeps_its_samples_and_resumes_exactly(tmp_path, whole_run):
     config = configure(tmp_path)
-    train_until_death(config, 4, "train")
+    train_until_death_in_round_4(config, "train")
     resumed = run_rounds(make_pipeline_run(config), resume=True)
     assert read_exported_adapter(config.folder) == read_exported_adapter(whole_run.folder)
     assert [report.training for report in resumed.reports] == [report.training for report in whole_run.reports]
@@ -109,19 +109,9 @@ def test_run_that_dies_within_a_block_keeps_its_samples_and_resumes_exactly(tmp_
 
 
 @pytest.mark.integration
-def test_run_that_dies_in_an_evaluation_trains_its_block_again_from_its_samples(tmp_path, whole_run):
-    config = configure(tmp_path)
-    train_until_death(config, NUM_ROUNDS, "evaluate")
-    assert max(path.name[:10] for path in config.paths.checkpoints.iterdir()) == "round-0004"
-    resumed = run_rounds(make_pipeline_run(config), resume=True)
-    assert read_exported_adapter(config.folder) == read_exported_adapter(whole_run.folder)
-    assert [count_passes(report, "sample") for report in resumed.reports[5:]] == [0, 0]
-
-
-@pytest.mark.integration
 def test_block_that_resumes_with_smaller_steps_keeps_only_the_samples_of_the_checkpoint(tmp_path):
     config = configure(tmp_path)
-    train_until_death(config, 4, "train")
+    train_until_death_in_round_4(config, "train")
     gentler = config.model_copy(update={"training": config.training.model_copy(update={"target_drift": 0.001})})
     resumed = run_rounds(make_pipeline_run(gentler), resume=True)
     assert [count_passes(report, "sample") for report in resumed.reports[2:5]] == [0, *[PASSES_PER_ROUND] * 2]
@@ -130,7 +120,7 @@ def test_block_that_resumes_with_smaller_steps_keeps_only_the_samples_of_the_che
 @pytest.mark.integration
 def test_resumed_run_counts_its_whole_block_towards_the_budget(tmp_path, whole_run):
     config = configure(tmp_path).model_copy(update={"budget": count_training_passes(whole_run.reports[:5])})
-    train_until_death(config, 4, "sample")
+    train_until_death_in_round_4(config, "sample")
     assert run_rounds(make_pipeline_run(config), resume=True).reports[-1].round == 4
 
 

@@ -151,7 +151,7 @@ def build_config(output: str, seeds: Sequence[int]) -> CompareConfig:
     }
     methods = {
         "raft": {
-            "algorithm": {"options": {"min_reward": 0.01}},
+            "combine": "standardized",  # the default, and the unit of its KL penalty
             "prompts": {"per_round": 2 * PROMPTS_PER_ROUND},
             "training": {"batch_size": 2, "epochs": 1},  # at this rate, a second epoch garbled the answers
         },

@@ -63,7 +63,7 @@ class Imitation(Algorithm):
     kl_weight: NonNegativeFloat = 0.0
     """Weight of the KL penalty in the ranking. Double it for a milder LoRA, and halve it for a stronger one. For images
     it is relative to the spread of the rewards (docs/recipe.md#staying-near-the-base-model). For texts it is in units
-    of the reward per nat."""
+    of the combined reward per nat, and RAFT takes 0.1 unless `combine` is `sum`."""
     reference_weight: UnitInterval = 0.0
     """With `baseline`, how strongly each round is drawn back towards the base model, from 0 to 1. What the rewards do
     not keep asking for then fades, instead of adding up. Costs a forward pass of each loser. Runs with another

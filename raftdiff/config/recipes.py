@@ -25,6 +25,7 @@ DISTILLED_TARGET_DRIFT = 0.02  # the drift is relative to the denoising error, w
 KFAC_TARGET_DRIFT = 0.06
 SHARES_TARGET_DRIFT = 0.02  # of that step. Longer ones swing the shares past their targets, and bias single prompts
 KL_WEIGHT = 0.6  # of the natural-gradient step
+TEXT_KL_WEIGHT = 0.1  # of RAFT, in standard deviations of the reward per nat
 PRESERVATION_WEIGHT = 0.25  # 1 costs more likeness (docs/example-images.md#other-prompts)
 EARLY_STEP_FRACTION = 0.4  # later steps have the largest policy gradients, but their noise hardly changes the image
 MAX_ROLLOUT_STEPS = 10  # as in the published recipes for SD 3.5 (arXiv 2505.05470)
@@ -212,12 +213,23 @@ def prefer_natural_gradient(recipe: Recipe, config: RunConfig) -> Recipe:
 
 # -- raft, rest. Images have a baseline, unless the run has a teacher or no sample to spare. Texts have none ----------
 
+
+def _choose_kl_weight_without_baseline(config: RunConfig) -> float:
+    """Penalize the model's own texts, unless the rewards keep a unit of their own."""
+    ranks_own_texts = config.model.modality == "text" and not config.algorithm.teacher
+    return TEXT_KL_WEIGHT if ranks_own_texts and config.combine_method != "sum" else 0.0
+
+
 _TIES: Recipe = {"algorithm.options.keep_ties": lambda config: bool(config.algorithm.teacher)}
 _BASELINE: Recipe = CONTRASTIVE | _TIES | KL_PENALTY | _PULL_TO_BASE | {"algorithm.options.baseline": True}
 _NO_BASELINE: Recipe = _TIES | {"algorithm.options.baseline": False}
 
 RAFT_WITH_BASELINE = _BASELINE | {"algorithm.options.keep": _keep_half, "training.epochs": 2}
-RAFT_WITHOUT_BASELINE = _NO_BASELINE | {"algorithm.options.keep": 1, "training.epochs": 2}
+RAFT_WITHOUT_BASELINE = _NO_BASELINE | {
+    "algorithm.options.keep": 1,
+    "algorithm.options.kl_weight": _choose_kl_weight_without_baseline,
+    "training.epochs": 2,
+}
 
 _REST_EPOCHS: Recipe = {"training.epochs": lambda config: 4 if config.model.modality == "image" else 2}
 REST_WITH_BASELINE = _BASELINE | _REST_EPOCHS

@@ -100,7 +100,7 @@ def test_default_options_follow_the_modality_and_the_teacher(name, modality, set
 @pytest.mark.parametrize("modality", ["image", "text"])
 @pytest.mark.parametrize(("name", "algorithm_class"), [("raft", Raft), ("rest", Rest)])
 def test_bare_algorithm_is_the_papers_form(name, algorithm_class, modality):
-    algorithm = {"name": name, "options": {"baseline": False, "keep_ties": True}}
+    algorithm = {"name": name, "options": {"baseline": False, "keep_ties": True, "kl_weight": 0}}
     config = RunConfig.model_validate({"model": {"modality": modality}, "algorithm": algorithm})
     assert algorithm_class() == build_algorithm(config)
 

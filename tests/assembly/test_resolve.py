@@ -44,10 +44,26 @@ def test_option_in_a_recipe_has_no_default_in_its_class_but_the_papers(algorithm
         paper_options += {"dpo": ["kl_weight"]}.get(
             algorithm, ["kl_weight", "reference_weight"] if paper_options else []
         )
+    elif algorithm == "raft":
+        paper_options.append("kl_weight")
     if algorithm == "sft":
         paper_options = ["preservation_weight"]
     in_both = recipe.keys() & list_default_options(algorithm_class).keys()
     assert in_both == {f"algorithm.options.{name}" for name in paper_options}
+
+
+@pytest.mark.parametrize(
+    ("settings", "kl_weight"),
+    [
+        ({}, 0.1),
+        ({"combine": "worst-case"}, 0.1),
+        ({"combine": "sum"}, 0),
+        ({"algorithm": {"teacher": "shapes"}}, 0),
+        ({"algorithm": {"options": {"kl_weight": 0}}}, 0),
+    ],
+)
+def test_raft_penalizes_its_own_texts_if_the_rewards_are_standardized(settings, kl_weight):
+    assert create_algorithm(resolve(RunConfig(model={"modality": "text"}, **settings))).ranking_penalty == kl_weight
 
 
 def test_setting_in_a_recipe_has_no_default_in_the_schema():

@@ -172,7 +172,8 @@ def test_round_without_a_gradient_leaves_the_weights_alone(tmp_path):
 def test_kfac_is_the_default_where_it_helps_and_ignores_no_setting(settings, optimizer):
     config = resolve(RunConfig(**settings))
     assert config.training.optimizer == optimizer
-    assert config.algorithm.options["kl_weight"] == (KL_WEIGHT if optimizer == "kfac" else 0)
+    without_kfac = {"image": 0, "text": 0.1}[config.model.modality]
+    assert config.algorithm.options["kl_weight"] == (KL_WEIGHT if optimizer == "kfac" else without_kfac)
 
 
 ADAMW_SETTINGS = [{"betas": (0.8, 0.9)}, {"weight_decay": 0.1}, {"max_grad_norm": 2.0}, {"warmup_steps": 100}]

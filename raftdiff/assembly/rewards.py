@@ -6,18 +6,21 @@ import copy
 import inspect
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 
 from raftdiff.config.schema import PREFERENCE_REWARD, REFERENCE_REWARD, RewardConfig, RunConfig
-from raftdiff.core.class_reward import ClassReward, has_targets
+from raftdiff.core.class_reward import ClassReward
 from raftdiff.core.errors import ConfigError, RaftdiffError, short_repr
 from raftdiff.core.references import ReferenceReward
 from raftdiff.core.registry import REWARDS, validate_options
 from raftdiff.core.reward import ModelSize, PromptRequirement, Reward, WeightedReward
 
 from .devices import get_reward_device
+
+BUILTINS_WITH_TARGETS = {"balance"}
+"""The built-in rewards that `declares_targets`. Importing them to ask would take longer than all of `raftdiff plan`."""
 
 
 def list_weighted_rewards(reward: object) -> tuple[list[object], list[float]]:
@@ -184,23 +187,26 @@ def resolve_reward_class(
     return reward_class, validate_options(reward_class, options, f"rewards: {reward.name}", page="docs/rewards.md")
 
 
+def declares_targets(reward: object) -> bool:
+    """Return whether a reward, or the class of one, has target shares."""
+    reward_class = reward if inspect.isclass(reward) else type(reward)
+    return issubclass(reward_class, ClassReward) and bool(cast(ClassReward, reward).targets)
+
+
 def trains_on_shares(config: RunConfig, reward_objects: Mapping[str, Reward], *, allow_code: bool) -> bool:
     """Return whether a reward with a weight has target shares, without building it. Unknown rewards have none."""
 
-    def declares_targets(name: str) -> bool:
+    def has_targets(name: str) -> bool:
         if name in reward_objects:
-            return has_targets(reward_objects[name])
-        if REWARDS.is_builtin(name):  # importing these would take longer than all of `raftdiff plan`
-            return name == "balance"
+            return declares_targets(reward_objects[name])
+        if REWARDS.is_builtin(name):
+            return name in BUILTINS_WITH_TARGETS
         try:
-            target = REWARDS.load(name, allow_code=allow_code)
+            return declares_targets(REWARDS.load(name, allow_code=allow_code))
         except RaftdiffError:  # saved settings must resolve without their code; `check_rewards` reports this
             return False
-        if inspect.isclass(target):
-            return issubclass(target, ClassReward) and bool(target.targets)
-        return has_targets(target)
 
-    return any(declares_targets(reward.name) for reward in config.rewards if reward.weight)
+    return any(has_targets(reward.name) for reward in config.rewards if reward.weight)
 
 
 def list_model_sizes(reward: RewardConfig) -> list[ModelSize]:

@@ -195,6 +195,7 @@ class BalanceReward(ClipClassesReward):
 
     name = "balance"
     meaning = "balances the classes"
+    targets: Sequence[float] = (0.5, 0.5)  # tells a run that it has some; the constructor sets those of its classes
 
     def __init__(
         self,

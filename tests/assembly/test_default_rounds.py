@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from operator import attrgetter
 
 import pytest
@@ -11,8 +12,11 @@ from raftdiff.assembly.build import build
 from raftdiff.assembly.prompts import resolve_with_prompts
 from raftdiff.assembly.resolve import resolve
 from raftdiff.assembly.resumed_config import prepare_resume
+from raftdiff.assembly.rewards import BUILTINS_WITH_TARGETS, declares_targets
 from raftdiff.config.loading import dump_saved_config, load_config, load_preset, load_saved_config
 from raftdiff.config.schema import RunConfig
+from raftdiff.core.errors import MissingExtraError
+from raftdiff.core.registry import REWARDS
 from raftdiff.planning.planner import plan_run
 from support.align import align
 from support.cli import run_cli
@@ -76,6 +80,20 @@ def test_align_resumes_until_convergence_unless_it_gets_rounds(tmp_path, rounds,
     given.paths.config.write_text(dump_saved_config(resolve(given)))
     config = resolve(prepare_resume(RunConfig(output=str(tmp_path), rounds=rounds)))
     assert (config.min_rounds, config.rounds) == expected
+
+
+def test_class_of_balance_gets_the_same_rounds_without_its_name():
+    config = resolve(RunConfig(rewards=["raftdiff.reward_models.content.classes:BalanceReward"]), allow_code=True)
+    assert (config.min_rounds, config.rounds) == (None, 48)
+
+
+def test_builtins_with_targets_are_those_whose_classes_declare_them():
+    names = set()
+    for name in filter(REWARDS.is_builtin, REWARDS.names()):
+        with suppress(MissingExtraError):
+            if declares_targets(REWARDS.load(name)):
+                names.add(name)
+    assert names == BUILTINS_WITH_TARGETS
 
 
 def test_preset_takes_the_tested_rounds():

@@ -113,9 +113,8 @@ class Imitation(Algorithm):
         """Drop the generated samples that were selected only because nothing was better, unless `keep_ties`."""
         tied_ids = set() if self.keep_ties else find_tied_for_last(groups)
         kept = [scored for scored in selected if scored.sample.is_user_data or scored.sample.id not in tied_ids]
-        if len(kept) < len(selected):
-            message = "round %d: %d of %d selected samples are skipped, because they are tied for the lowest reward"
-            logger.info(message, round, len(selected) - len(kept), len(selected))
+        if selected and not kept:  # some ties are normal for a reward with few values
+            logger.info("round %d: all selected samples are skipped, because they tie for the lowest reward", round)
         return kept
 
     def _add_losers(
@@ -143,9 +142,8 @@ class Imitation(Algorithm):
                 example = selected[pair.sample.id]
                 pairs.append(replace(example, weight=pair.weight * example.weight, others=pair.others))
         kept = pairs + [example for example in examples if example.sample.is_user_data]
-        if len(kept) < len(examples):
-            message = "round %d: %d of %d selected samples are skipped, because their prompt has no worse one left"
-            logger.info(message, round, len(examples) - len(kept), len(examples))
+        if examples and not kept:
+            logger.info("round %d: all selected samples are skipped, because no prompt has a worse one left", round)
         return kept
 
     def loss(self, policy: Policy, batch: Batch) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:

@@ -93,6 +93,16 @@ def test_constant_group_keeps_first_sample_in_the_papers_form():
     assert select_ids(make_raft(keep_ties=True), flat) == ["a-0"]
 
 
+@pytest.mark.parametrize(
+    ("rewards", "is_logged"),
+    [((1.0, 0.0, 0.0, 0.0), False), ((1.0, 1.0, 1.0, 0.0), False), ((1.0, 1.0, 1.0, 1.0), True)],
+)
+def test_ties_are_logged_only_if_they_leave_nothing_to_train_on(caplog, rewards, is_logged):
+    with caplog.at_level(logging.INFO, logger="raftdiff"):
+        select(Raft(keep=2, baseline=True, keep_ties=False), [make_group("a", *rewards)])
+    assert ("samples are skipped" in caplog.text) is is_logged
+
+
 def test_unscored_prompts_are_skipped_and_reported(caplog: pytest.LogCaptureFixture):
     with caplog.at_level(logging.WARNING):
         assert select_ids(make_raft(), [make_group("a red circle", None, None), make_group("b", 1.0, None)]) == ["b-0"]

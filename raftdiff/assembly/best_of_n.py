@@ -97,13 +97,8 @@ def generate_candidates(
         ScoringError: no candidate could be scored.
     """
     check_num_candidates(n)
-    all_prompts = []
-    all_seeds = []
-    for prompt in prompts:
-        for offset in range(groups_per_prompt * n):
-            all_prompts.append(prompt)
-            all_seeds.append(first_seed + offset)
-    samples = sampler.sample(all_prompts, all_seeds)
+    seeds = list(range(first_seed, first_seed + groups_per_prompt * n))
+    samples = sampler.sample([prompt for prompt in prompts for _ in seeds], seeds * len(prompts))
     scored = score_candidates([replace(sample, latents=None) for sample in samples], rewards)
     groups = []
     for start in range(0, len(scored), n):

@@ -7,10 +7,9 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import torch
-from accelerate import Accelerator
 
 from raftdiff.algorithms.sft import Sft
 from raftdiff.config.open_settings import fill_open_settings, replace_settings
@@ -102,7 +101,7 @@ def build(
     display = display or LoggingDisplay()
     given_config = config
     if not trains:
-        config = config.model_copy(update={"model": config.model.model_copy(update={"training_adapter": None})})
+        config = replace_settings(config, {"model.training_adapter": None})
 
     # Checks and inputs that need no weights.
     accelerator = build_accelerator(config)
@@ -188,33 +187,23 @@ def build(
     if teacher is None:
         _warn_if_imitating_guidance(algorithm, policy.sampler.guidance_scale)
     policy.sampler.check_prompts([*prompts, *held_out, *other_prompts])
-    if sharded:
-        _shard_samplers([policy, teacher], accelerator)
+    for sampler in (policy, teacher):
+        if sharded and sampler is not None and sampler.denoiser is not None:  # a served model has none
+            shard_model(sampler, accelerator)
     # The encoders are on their device now.
     policy.sampler.open_prompt_cache(cache, f"prompts encoded for {config.model.path}")
     if offloading is not None:
         offload_samplers(offloading, [policy, teacher])  # reward models load onto the GPU
     display.advance()
     columns = list_columns([*prompts, *held_out])
-    scorers = _build_scorers(
-        config,
-        device,
-        reward_objects,
-        vote_model,
-        columns,
-        display,
-        offloads=offloading is not None,
-        allow_code=allow_code,
+    trained, judges = _build_rewards(
+        config, device, reward_objects, vote_model, columns, display, offloading, allow_code=allow_code
     )
-    if offloading is not None:
-        _offload_scorers(offloading, scorers)
-        if algorithm.needs_reward_gradients:
-            differentiable = [weighted.reward for weighted in scorers.trained]
-            onload_for_reward_gradients(offloading, config.model, pipeline, differentiable, device)
+    if offloading is not None and algorithm.needs_reward_gradients:
+        differentiable = [weighted.reward for weighted in trained]
+        onload_for_reward_gradients(offloading, config.model, pipeline, differentiable, device)
     user_pipeline = pipeline if is_user_pipeline else None
-    prompt_check = load_prompt_check(
-        config, held_out, user_pipeline, scorers.trained, scorers.held_out, display, device
-    )
+    prompt_check = load_prompt_check(config, held_out, user_pipeline, trained, judges, display, device)
 
     data, held_out_data, data_fingerprint = read_user_data(
         data_summary, config, policy, algorithm, display, cache, accelerator
@@ -233,8 +222,8 @@ def build(
         pipeline=pipeline,
         policy=policy,
         algorithm=algorithm,
-        rewards=scorers.trained,
-        held_out_rewards=[*scorers.held_out, *prompt_check.rewards],
+        rewards=trained,
+        held_out_rewards=[*judges, *prompt_check.rewards],
         lacks_prompt_check=prompt_check.has_failed,
         prompts=prompts,
         held_out=held_out,
@@ -363,32 +352,18 @@ def _prepare_pipeline(
     return pipeline, offloading
 
 
-def _shard_samplers(samplers: Sequence[Sampler | None], accelerator: Accelerator) -> None:
-    """Shard the denoisers that run in this process."""
-    for sampler in samplers:
-        if sampler is not None and sampler.denoiser is not None:
-            shard_model(sampler, accelerator)
-
-
-class _Scorers(NamedTuple):
-    """The frozen models that measure samples."""
-
-    trained: list[WeightedReward]
-    held_out: list[WeightedReward]
-
-
-def _build_scorers(
+def _build_rewards(
     config: RunConfig,
     device: torch.device,
     reward_objects: Mapping[str, Reward],
     vote_model: Path | None,
     columns: Sequence[str],
     display: Display,
+    offloading: OffloadManager | None,
     *,
-    offloads: bool,
     allow_code: bool,
-) -> _Scorers:
-    """Load the rewards and the diversity metric onto the device."""
+) -> tuple[list[WeightedReward], list[WeightedReward]]:
+    """Load the trained and the held-out rewards onto the device, and register their models for offloading."""
 
     def make_reward(reward: RewardConfig) -> WeightedReward:
         if vote_model and reward.uses_run_votes:
@@ -407,19 +382,17 @@ def _build_scorers(
     trained = [make_reward(reward) for reward in config.rewards]
     # open_clip moves a model to the GPU in fp32 and casts it there, so the other rewards make room meanwhile.
     while_loading = OffloadManager(device)
-    if offloads and config.evaluation.held_out_rewards:
+    if offloading is not None and config.evaluation.held_out_rewards:
         for weighted in trained:
             while_loading.add(weighted.reward.models, "rewards")
     with while_loading:
         held_out = [make_reward(reward) for reward in config.evaluation.held_out_rewards]
-    return _Scorers(trained, held_out)
-
-
-def _offload_scorers(offloading: OffloadManager, scorers: _Scorers) -> None:
-    for weighted in scorers.trained:
-        offloading.add(weighted.reward.models, "rewards")
-    for weighted in scorers.held_out:
-        offloading.add(weighted.reward.models, "held_out_rewards", on_disk=True)  # only evaluations use them
+    if offloading is not None:
+        for weighted in trained:
+            offloading.add(weighted.reward.models, "rewards")
+        for weighted in held_out:
+            offloading.add(weighted.reward.models, "held_out_rewards", on_disk=True)  # only evaluations use them
+    return trained, held_out
 
 
 def _serialize_scheduler(pipeline: object) -> str | None:

@@ -15,7 +15,7 @@ from accelerate import Accelerator
 from accelerate.utils import InitProcessGroupKwargs, get_int_from_env, parse_flag_from_env
 
 from raftdiff.config.loading import load_saved_config
-from raftdiff.config.open_settings import fill_open_settings, list_open_gpu_settings
+from raftdiff.config.open_settings import fill_open_settings, list_open_gpu_settings, replace_settings
 from raftdiff.config.schema import AutoDtype, Dtype, ModelConfig, RewardConfig, RunConfig
 from raftdiff.core.errors import ConfigError, RaftdiffError, UnsupportedDeviceError
 from raftdiff.core.policy import Sampler
@@ -153,12 +153,9 @@ def resolve_device(config: RunConfig, accelerator: Accelerator, pipeline: object
 
 def _check_dtypes(config: RunConfig, device: torch.device, pipeline: object) -> None:
     """Reject fp16 on a CPU, and warn of a slow bf16. A run that resumes has the dtypes that it started with."""
-    model_dtype = config.model.dtype
-    precision = config.training.precision
-    if saved := _load_existing_config(config):
-        model_dtype = saved.model.dtype if model_dtype == "auto" else model_dtype
-        precision = saved.training.precision if precision == "auto" else precision
-    dtypes = {precision, model_dtype} if pipeline is None else {precision}
+    saved = _load_existing_config(config)
+    kept = _keep_saved_dtypes(config, saved)
+    dtypes = {kept.training.precision, kept.model.dtype} if pipeline is None else {kept.training.precision}
 
     def warn(message: str) -> None:
         if saved:
@@ -230,18 +227,21 @@ def resolve_dtypes(
             return reward
         return reward.model_copy(update={"options": reward.options | {"dtype": dtype}})
 
-    if model_dtype == "auto" and saved is not None:
-        model_dtype = saved.model.dtype
-    precision = config.training.precision
-    if precision == "auto" and saved is not None:
-        precision = saved.training.precision
-    model = config.model.model_copy(update={"dtype": resolve_dtype(model_dtype, device)})
-    training = config.training.model_copy(update={"precision": resolve_dtype(precision, device)})
-    rewards = [with_dtype(reward) for reward in config.rewards]
-    held_out_rewards = [with_dtype(reward) for reward in config.evaluation.held_out_rewards]
-    evaluation = config.evaluation.model_copy(update={"held_out_rewards": held_out_rewards})
-    changes = {"model": model, "training": training, "rewards": rewards, "evaluation": evaluation}
-    return config.model_copy(update=changes)
+    kept = _keep_saved_dtypes(replace_settings(config, {"model.dtype": model_dtype}), saved)
+    changes = {
+        "model.dtype": resolve_dtype(kept.model.dtype, device),
+        "training.precision": resolve_dtype(kept.training.precision, device),
+        "rewards": [with_dtype(reward) for reward in config.rewards],
+        "evaluation.held_out_rewards": [with_dtype(reward) for reward in config.evaluation.held_out_rewards],
+    }
+    return replace_settings(config, changes)
+
+
+def _keep_saved_dtypes(config: RunConfig, saved: RunConfig | None) -> RunConfig:
+    if saved is None:
+        return config
+    dtypes = {"model.dtype": saved.model.dtype, "training.precision": saved.training.precision}
+    return fill_open_settings(config, dtypes)
 
 
 def _get_pipeline_dtype(pipeline: object, requested: AutoDtype) -> AutoDtype:
@@ -256,10 +256,7 @@ def _get_pipeline_dtype(pipeline: object, requested: AutoDtype) -> AutoDtype:
             f"model.dtype is {requested}, but the model that you passed is in {denoiser.dtype}: load it with "
             f"dtype={DTYPES[requested]}, or remove the setting"
         )
-    for name in get_args(Dtype):
-        if DTYPES[name] == denoiser.dtype:
-            return name
-    return requested
+    return next((name for name in get_args(Dtype) if DTYPES[name] == denoiser.dtype), requested)
 
 
 def _get_saved_reward_dtype(reward: RewardConfig, saved: RunConfig) -> object:
@@ -322,11 +319,7 @@ def get_default_device() -> str:
 
 
 def can_offload(config: RunConfig) -> bool:
-    """Check whether the frozen models of a run can be offloaded to the CPU.
-
-    Returns:
-        False if the text encoders are trained. They must then stay on the GPU.
-    """
+    """Return whether the frozen models of a run can be offloaded. Trained text encoders must stay on the GPU."""
     return not config.adapter.text_encoders
 
 
@@ -354,9 +347,7 @@ def build_offloading(
             raise UnsupportedDeviceError(f"model.offload: stages needs an NVIDIA GPU, not {device.type}; remove it")
         return None
     if model.offload == "auto":
-        weight_bytes = 0
-        for component in list_modules(pipeline):
-            weight_bytes += sum(weight.nbytes for weight in component.parameters())
+        weight_bytes = sum(weight.nbytes for module in list_modules(pipeline) for weight in module.parameters())
         available_bytes = get_available_memory(device, loaded_bytes=count_loaded_bytes(pipeline, device))
         offload = weight_bytes > AUTO_OFFLOAD_FRACTION * available_bytes
     else:

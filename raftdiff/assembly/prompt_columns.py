@@ -36,13 +36,6 @@ def _is_setting(column: str) -> bool:
 
 def describe_unused_settings(prompts: Sequence[Prompt]) -> str | None:
     """Describe the per-prompt generation settings in the metadata, which raftdiff ignores."""
-    all_names: set[str] = set()
-    num_prompts = 0
-    for prompt in prompts:
-        names = [name for name in prompt.metadata if _is_setting(name)]
-        if names:
-            all_names.update(names)
-            num_prompts += 1
-    if not all_names:
-        return None
-    return f"{', '.join(sorted(all_names))} (in {num_prompts:,} of {len(prompts):,} prompts)"
+    names = [name for name in list_columns(prompts) if _is_setting(name)]
+    num_prompts = sum(any(name in prompt.metadata for name in names) for prompt in prompts)
+    return f"{', '.join(names)} (in {num_prompts:,} of {len(prompts):,} prompts)" if names else None

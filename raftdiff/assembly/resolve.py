@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
-from raftdiff.config.open_settings import fill_open_settings, list_default_options, reopen_settings
+from raftdiff.config.open_settings import fill_open_settings, list_default_options, reopen_settings, replace_settings
 from raftdiff.config.recipes import DEFAULTS, SHARES_TARGET_DRIFT, fill_rounds
 from raftdiff.config.schema import (
     DEFAULT_REWARDS,
@@ -199,8 +199,7 @@ def _add_reference_rewards(config: RunConfig) -> RunConfig:
 
     if rewards == config.rewards and judges == config.evaluation.held_out_rewards:
         return config
-    evaluation = config.evaluation.model_copy(update={"held_out_rewards": judges})
-    config = config.model_copy(update={"rewards": rewards, "evaluation": evaluation})
+    config = replace_settings(config, {"rewards": rewards, "evaluation.held_out_rewards": judges})
     if conflicts := list(find_reward_conflicts(config)):
         raise ConfigError("; ".join(conflicts))
     return config

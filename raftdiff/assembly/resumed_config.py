@@ -14,7 +14,7 @@ from raftdiff.config.loading import (
     load_checkpoint_config,
     load_given_config,
 )
-from raftdiff.config.open_settings import fill_open_settings, reopen_settings
+from raftdiff.config.open_settings import fill_open_settings, reopen_settings, replace_settings
 from raftdiff.config.paths import differs_only_in_paths, list_working_directories, make_paths_absolute
 from raftdiff.config.recipes import ROUND_SETTINGS
 from raftdiff.config.schema import RunConfig
@@ -72,7 +72,7 @@ def _relocate_algorithm(saved: RunConfig, config: RunConfig) -> RunConfig:
     name = config.algorithm.name
     if not differs_only_in_paths("algorithm.name", saved.algorithm.name, name):
         return saved
-    return saved.model_copy(update={"algorithm": saved.algorithm.model_copy(update={"name": name})})
+    return replace_settings(saved, {"algorithm.name": name})
 
 
 def _filter_reproducible(config: RunConfig, keys: set[str], allow_code: bool) -> set[str]:

@@ -196,7 +196,7 @@ def declares_targets(reward: object) -> bool:
 def trains_on_shares(config: RunConfig, reward_objects: Mapping[str, Reward], *, allow_code: bool) -> bool:
     """Return whether a reward with a weight has target shares, without building it. Unknown rewards have none."""
 
-    def has_targets(name: str) -> bool:
+    def counts_shares(name: str) -> bool:
         if name in reward_objects:
             return declares_targets(reward_objects[name])
         if REWARDS.is_builtin(name):
@@ -206,7 +206,7 @@ def trains_on_shares(config: RunConfig, reward_objects: Mapping[str, Reward], *,
         except RaftdiffError:  # saved settings must resolve without their code; `check_rewards` reports this
             return False
 
-    return any(has_targets(reward.name) for reward in config.rewards if reward.weight)
+    return any(counts_shares(reward.name) for reward in config.rewards if reward.weight)
 
 
 def list_model_sizes(reward: RewardConfig) -> list[ModelSize]:

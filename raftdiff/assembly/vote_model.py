@@ -39,19 +39,12 @@ class Votes(NamedTuple):
     """A hash of the images and their order."""
 
 
-class VoteModel(NamedTuple):
-    """A preference model that was fitted to votes."""
-
-    folder: Path
-    fingerprint: str
-    """That of its votes."""
-
-
-def prepare_vote_model(config: RunConfig, device: str, accelerator: Accelerator, display: Display) -> VoteModel:
+def prepare_vote_model(config: RunConfig, device: str, accelerator: Accelerator, display: Display) -> tuple[Path, str]:
     """Get the model of `config.vote_reward` in the main process, and log its accuracy. All processes must call this.
 
     Returns:
-        The model in the run folder if that has one of these votes, and otherwise one in the cache.
+        The model in the run folder if that has one of these votes, and otherwise one in the cache; and the
+        fingerprint of the votes.
 
     Raises:
         DataError: the votes cannot be used.
@@ -59,11 +52,12 @@ def prepare_vote_model(config: RunConfig, device: str, accelerator: Accelerator,
     """
     model = broadcast(accelerator, _find_or_fit(config, device, display) if accelerator.is_main_process else None)
     assert model is not None
-    display.log(describe_vote_model(model.folder))
-    return model
+    folder, fingerprint = model
+    display.log(describe_vote_model(folder))
+    return folder, fingerprint
 
 
-def _find_or_fit(config: RunConfig, device: str, display: Display) -> VoteModel:
+def _find_or_fit(config: RunConfig, device: str, display: Display) -> tuple[Path, str]:
     assert config.data is not None
     assert config.vote_reward is not None
     votes = _read_votes(config.data)
@@ -77,7 +71,7 @@ def _find_or_fit(config: RunConfig, device: str, display: Display) -> VoteModel:
         return is_intact(folder) and meta.items() <= read_meta(folder).items()
 
     if has_model(config.paths.reward):
-        return VoteModel(config.paths.reward, votes.fingerprint)
+        return config.paths.reward, votes.fingerprint
 
     encoder = load_vote_encoder(name, device=options["device"], dtype=options.get("dtype", "fp32"))
     key = hashlib.sha256(json.dumps([CACHE_VERSION, meta]).encode()).hexdigest()[:16]
@@ -92,7 +86,7 @@ def _find_or_fit(config: RunConfig, device: str, display: Display) -> VoteModel:
             features.append(encoder.image_features(batch, batch_size=len(batch)))
             display.advance(len(batch))
         train_vote_model(votes.pairs, torch.cat(features), folder, meta)
-    return VoteModel(folder, votes.fingerprint)
+    return folder, votes.fingerprint
 
 
 def _read_votes(data: DataConfig) -> Votes:

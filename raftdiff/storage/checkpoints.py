@@ -142,12 +142,7 @@ class CheckpointManager:
         return self._open(round, step)
 
     def path(self, round: int, step: int = 0) -> Path:
-        """Return the folder of a checkpoint, which may not exist.
-
-        Args:
-            round: the number of finished rounds.
-            step: the number of optimizer steps taken in the next round.
-        """
+        """Return the folder of a checkpoint, which may not exist. `round` and `step` are as in `save`."""
         return self.folder / f"round-{round:04d}-step-{step:05d}"
 
     def list_rounds(self) -> list[int]:

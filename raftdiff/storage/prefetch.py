@@ -43,13 +43,10 @@ def prefetch(samples: Sequence[Sample]) -> Iterator[ReadFn]:
         return futures[sample.id].result()[0] if sample.id in futures else sample
 
     try:
-        for sample in filter(_is_on_disk, samples):
-            futures[sample.id] = executor.submit(read_tensors, [sample])
+        for sample in samples:
+            if any(tensor.is_meta for tensor in list_tensors(sample)):
+                futures[sample.id] = executor.submit(read_tensors, [sample])
         yield lambda batch: [get_loaded(sample) for sample in batch]
     finally:
         executor.shutdown(cancel_futures=True)
         futures.clear()
-
-
-def _is_on_disk(sample: Sample) -> bool:
-    return any(tensor.is_meta for tensor in list_tensors(sample))

@@ -5,9 +5,18 @@ from __future__ import annotations
 from pathlib import Path
 
 from raftdiff.core.layout import RunPaths
+from raftdiff.core.types import JsonObject
 
 from .manifests import MANIFEST, read_meta
 from .metrics import read_metrics
+
+
+def read_export_meta(run_folder: Path) -> JsonObject:
+    """Return the metadata in the manifest of a run's LoRA. Empty if that is missing or corrupt."""
+    try:
+        return read_meta(RunPaths(run_folder).lora)
+    except OSError:
+        return {}
 
 
 def is_finished(run_folder: Path) -> bool:
@@ -16,19 +25,15 @@ def is_finished(run_folder: Path) -> bool:
     Raises:
         DataError: as in `read_metrics`.
     """
-    try:
-        rounds = read_meta(RunPaths(run_folder).lora)["rounds"]
-    except (OSError, KeyError):  # `check_manifest` reports a corrupt manifest when the LoRA is used
+    rounds = read_export_meta(run_folder).get("rounds")
+    if rounds is None:  # `check_manifest` reports a corrupt manifest when the LoRA is used
         return (RunPaths(run_folder).lora / MANIFEST).exists()
     return all(report.round <= rounds for report in read_metrics(RunPaths(run_folder).metrics))
 
 
 def read_failed_stage(run_folder: Path) -> str | None:
     """Return `sample` or `evaluate` if a run exported its LoRA after an error in that stage, or else None."""
-    try:
-        return read_meta(RunPaths(run_folder).lora).get("failed_stage")
-    except OSError:
-        return None
+    return read_export_meta(run_folder).get("failed_stage")
 
 
 def needs_resume(run_folder: Path) -> bool:
@@ -41,10 +46,7 @@ def find_comfyui_lora(run_folder: Path, round: int | None = None) -> Path | None
 
     With `round`, a file of any other round is ignored.
     """
-    try:
-        meta = read_meta(RunPaths(run_folder).lora)
-    except OSError:
-        return None
+    meta = read_export_meta(run_folder)
     if round not in (None, meta.get("round")):
         return None
     # A run folder may come from someone else, so the name must not lead out of it.

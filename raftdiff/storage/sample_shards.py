@@ -179,15 +179,12 @@ def read_examples(examples: Sequence[Example]) -> list[Example]:
     Raises:
         DataError: as in `read_tensors`.
     """
-    open_shards: dict[Path, pa.RecordBatch] = {}
+    samples = iter(read_tensors([sample for example in examples for sample in example.samples], images=False))
     loaded = []
     for example in examples:
-        sample = _read_sample(example.sample, open_shards, images=False)
-        others = []
-        for other in example.others:
-            other_sample = _read_sample(other.sample, open_shards, images=False)
-            others.append(replace(other, sample=other_sample))
-        loaded.append(replace(example, sample=sample, others=tuple(others)))
+        sample = next(samples)
+        others = tuple(replace(other, sample=next(samples)) for other in example.others)
+        loaded.append(replace(example, sample=sample, others=others))
     return loaded
 
 

@@ -65,8 +65,6 @@ class SampleStore:
         self.paths = RunPaths(run_folder)
         self._verified: dict[Path, tuple[int, int]] = {}
         """The size and modification time of each shard when its checksum was verified."""
-        self._stored_input_images: set[str] = set()
-        """The SHA-256 of the input images that are known to be in the store."""
 
     # -- samples --------------------------------------------------------------------------------------------------
 
@@ -119,12 +117,9 @@ class SampleStore:
         """Copy the input images into the store, so that the samples can be read without the user's files."""
         for sample in samples:
             for image in chain.from_iterable(sample.prompt.input_images.values()):
-                if image.sha256 in self._stored_input_images:
-                    continue
                 path = self.paths.input_images / image.sha256
                 if not path.exists():
                     write_file(path, read_image_bytes(image))
-                self._stored_input_images.add(image.sha256)
 
     def shards(self, round: int) -> list[int]:
         """Return the indices of a round's shards, in order, without verifying the files.
@@ -165,10 +160,7 @@ class SampleStore:
             The samples in shard order. Their images, latents and trajectory states are on the meta device;
             `read_tensors` loads them.
         """
-        samples: list[Sample] = []
-        for shard in self.shards(round):
-            samples.extend(self.list_shard(round, shard) or [])
-        return samples
+        return [sample for shard in self.shards(round) for sample in self.list_shard(round, shard) or []]
 
     def read_samples(self, round: int) -> list[Sample]:
         """Load all samples of a round into memory. For large rounds, use `list_samples` and `read_tensors`.
@@ -374,10 +366,8 @@ class SampleStore:
         Raises:
             DataError: as in `read_selection`.
         """
-        selected_ids: set[str] = set()
-        for selecting_round in selections:
-            for example in self.read_selection(selecting_round):
-                selected_ids.update(sample.id for sample in example.samples)
+        selected = chain.from_iterable(map(self.read_selection, selections))
+        selected_ids = {sample.id for example in selected for sample in example.samples}
         for shard in self.shards(round):
             samples = self.list_shard(round, shard) or []
             kept = [sample for sample in samples if sample.id in selected_ids]

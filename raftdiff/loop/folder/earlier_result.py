@@ -12,8 +12,8 @@ from raftdiff.loop.run import Run
 from raftdiff.runtime.processes.distributed import broadcast
 from raftdiff.stages.context import Context
 from raftdiff.storage.blind_votes import read_blind_test
-from raftdiff.storage.manifests import read_meta
 from raftdiff.storage.metrics import write_final_evaluation
+from raftdiff.storage.run_status import read_export_meta
 from raftdiff.verdict.strength import describe_harm
 from raftdiff.verdict.verdict import collect_evidence, compute_run_verdict
 
@@ -37,10 +37,7 @@ def _judge_ending(config: RunConfig, reports: Sequence[RoundReport]) -> Ending:
 
 def find_recommended_ending(config: RunConfig, reports: Sequence[RoundReport]) -> Ending | None:
     """Return the earlier ending whose LoRA is in the run folder, if that one was recommended."""
-    try:
-        meta = read_meta(config.paths.lora)
-    except OSError:
-        return None
+    meta = read_export_meta(config.folder)
     if meta.get("provisional") or not 0 < meta.get("rounds", 0) < len(reports):
         return None
     last_round = reports[meta["rounds"]].kept_ending or meta["rounds"]

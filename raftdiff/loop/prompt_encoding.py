@@ -11,7 +11,7 @@ from raftdiff.functional.seeds import iter_round_prompts
 from raftdiff.runtime.devices.memory import OffloadManager
 from raftdiff.runtime.processes.distributed import rank_slice
 from raftdiff.stages.context import Context
-from raftdiff.stages.generation import make_jobs_without_trigger
+from raftdiff.stages.generation import encode_prompts, make_jobs_without_trigger
 
 from .run import Run
 
@@ -32,13 +32,7 @@ def encode_prompts_ahead(run: Run, context: Context, first_round: int) -> None:
         if len(prompts_by_id) == MAX_PROMPTS:
             break
     run.display.stage(0, "encode", len(prompts_by_id))
-    prompts = rank_slice(run.accelerator, list(prompts_by_id.values()))
-    batch_size = run.config.sampling.batch_size
-    for start in range(0, len(prompts), batch_size):
-        context.stop.check()
-        batch = prompts[start : start + batch_size]
-        run.policy.encode(batch)
-        context.advance(len(batch))
+    encode_prompts(context, run.policy, rank_slice(run.accelerator, list(prompts_by_id.values())))
 
 
 def _iter_prompts(run: Run, first_round: int) -> Iterator[Prompt]:

@@ -412,7 +412,7 @@ def _get_reason_to_repeat_round(run: Run, context: Context, checkpoint: Checkpoi
     history = RewardHistory.from_reports(reports)
     prompts = choose_prompts(run.prompts, run.config, round, history) if run.algorithm.samples else []
     jobs = make_round_jobs(run.config, prompts, round)
-    if len(list_stored_jobs(jobs, context.store, round, run.accelerator)) < len(jobs):
+    if len(list_stored_jobs(context, jobs, context.store, round)) < len(jobs):
         return "some of its samples are corrupt or missing"
     return None
 

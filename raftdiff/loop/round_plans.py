@@ -64,7 +64,7 @@ def plan_rounds(run: Run, context: Context, reports: Sequence[RoundReport], firs
 
 def _check_samples_are_stored(context: Context, prompts: Sequence[Prompt], round: int) -> None:
     jobs = make_round_jobs(context.config, prompts, round)
-    num_stored = len(list_stored_jobs(jobs, context.store, round, context.accelerator))
+    num_stored = len(list_stored_jobs(context, jobs, context.store, round))
     if num_stored < len(jobs):
         raise DataError(
             f"{context.paths.samples} has {num_stored} of the {len(jobs)} samples of round {round}: a shard is "

@@ -87,7 +87,7 @@ def _count_prompts_in_time(
 ) -> int:
     """Count the first prompts whose missing samples fit. They include all stored samples, and some new ones."""
     jobs = make_round_jobs(run.config, prompts, round)
-    stored_ids = {job.id for job in list_stored_jobs(jobs, context.store, round, run.accelerator)}
+    stored_ids = {job.id for job in list_stored_jobs(context, jobs, context.store, round)}
     available_s = MAX_SAMPLING_FRACTION * max(0.0, get_seconds_left(run, reports))
     settings = run.config.sampling
     relative_cost = settings.num_rollout_steps / settings.num_inference_steps

@@ -40,7 +40,7 @@ def cache_base_images(
     accelerator = context.accelerator
     first_batch, *other_batches = group_indices([job.size for job in jobs], context.config.sampling.batch_size)
     is_worth_caching = context.config.model.modality == "image" and bool(other_batches)
-    if not is_worth_caching or list_stored_jobs(jobs, store, BASE_ROUND, accelerator, keeps_other_samples=True):
+    if not is_worth_caching or list_stored_jobs(context, jobs, store, BASE_ROUND, keeps_other_samples=True):
         yield
         return
 

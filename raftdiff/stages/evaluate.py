@@ -12,6 +12,7 @@ from typing import cast
 from accelerate import Accelerator
 
 from raftdiff.config.loading import parse_config
+from raftdiff.config.open_settings import replace_settings
 from raftdiff.config.recipes import fill_rounds
 from raftdiff.config.schema import RewardConfig, RunConfig
 from raftdiff.core.class_reward import ClassReward, has_targets
@@ -147,8 +148,9 @@ def evaluate(
         guidance_scales = checked.evaluation.guidance_scales
         _check_coverage(trained, held_out, checked_prompts)
         if policy.reference_lora:  # so that the verdict names it
-            adapter = config.adapter.model_copy(update={"init_from": policy.reference_lora, "reference": "start"})
-            config = config.model_copy(update={"adapter": adapter})
+            config = replace_settings(
+                config, {"adapter.init_from": policy.reference_lora, "adapter.reference": "start"}
+            )
         accelerator = Accelerator()
         context = Context(config=config, accelerator=accelerator, batcher=make_probe_batcher(config, accelerator))
     seeds_per_prompt = seeds_per_prompt or config.evaluation.seeds_per_prompt
@@ -186,8 +188,8 @@ def _name_rewards(
         reward = known.get(weighted.reward.name) or RewardConfig(name=weighted.reward.name)
         return reward.model_copy(update={"weight": weighted.weight})
 
-    evaluation = config.evaluation.model_copy(update={"held_out_rewards": list(map(describe, held_out))})
-    return config.model_copy(update={"rewards": list(map(describe, trained)), "evaluation": evaluation})
+    changes = {"rewards": list(map(describe, trained)), "evaluation.held_out_rewards": list(map(describe, held_out))}
+    return replace_settings(config, changes)
 
 
 def _validate_arguments(
@@ -285,11 +287,11 @@ class _Evaluator:
 
         values = compute_reward_values(context, samples, rewards, store, round, is_evaluation=True, on_read=on_read)
         signatures, diversity = collector.gather()
+        base_signatures = []
         if base is None:
             context.base_signatures[store.paths.folder] = signatures
-        base_signatures = (
-            [] if base is None else load_base_signatures(context, self.policy, self.jobs, base_store, scale)
-        )
+        else:
+            base_signatures = load_base_signatures(context, self.policy, self.jobs, base_store, scale)
 
         weights = {weighted.reward.name: weighted.weight for weighted in self.trained}
         judges = [each.reward.name for each in self.held_out if each.weight and not each.reward.is_statistic]
@@ -331,7 +333,7 @@ def load_base_samples(
     context: Context, policy: AdaptedSampler, jobs: Sequence[Sample], store: SampleStore, guidance_scale: float
 ) -> list[Sample]:
     """List the base model's samples. Those that are corrupt or missing are generated again."""
-    is_complete = len(list_stored_jobs(jobs, store, 0, context.accelerator, keeps_other_samples=True)) == len(jobs)
+    is_complete = len(list_stored_jobs(context, jobs, store, 0, keeps_other_samples=True)) == len(jobs)
     if not is_complete:
         context.base_signatures.pop(store.paths.folder, None)
     with nullcontext() if is_complete else policy.reference():

@@ -29,7 +29,6 @@ from raftdiff.functional.seeds import choose_image_sizes, choose_round_prompts, 
 from raftdiff.runtime.devices.batches import group_indices
 from raftdiff.runtime.devices.memory import release_memory
 from raftdiff.runtime.processes.distributed import all_gather, parallel_map, rank_slice
-from raftdiff.runtime.processes.interrupts import StopRequest
 from raftdiff.runtime.processes.sharding import count_padding_passes
 from raftdiff.storage.sample_shards import count_bytes
 from raftdiff.storage.samples import SampleStore
@@ -113,15 +112,10 @@ def _make_jobs(
 
 
 def list_stored_jobs(
-    jobs: Sequence[Sample],
-    store: SampleStore,
-    round: int,
-    accelerator: Accelerator,
-    *,
-    keeps_other_samples: bool = False,
+    context: Context, jobs: Sequence[Sample], store: SampleStore, round: int, *, keeps_other_samples: bool = False
 ) -> list[Sample]:
     """List the jobs that `generate_missing` would find in the store. All processes must call this."""
-    stored = _index_by_id(_find_stored_shards(None if keeps_other_samples else jobs, store, round, accelerator))
+    stored = _index_by_id(_find_stored_shards(None if keeps_other_samples else jobs, store, round, context.accelerator))
     return [job for job in jobs if job.id in stored]
 
 
@@ -220,7 +214,8 @@ def generate_missing(
     free_shards = (shard for shard in itertools.count() if shard not in stored_shards)
     batches = dict(zip(free_shards, split_jobs(sampler, missing, batch_size), strict=False))
     local_shards = rank_slice(accelerator, list(batches))
-    _encode_prompts(sampler, [batches[shard] for shard in local_shards], batch_size, stop)
+    prompts_by_id = {job.prompt.id: job.prompt for shard in local_shards for job in batches[shard]}
+    encode_prompts(context.quiet, sampler, list(prompts_by_id.values()))
 
     new_shards: dict[int, list[Sample]] = {}
     is_in_memory = True
@@ -292,10 +287,11 @@ def split_jobs(sampler: Sampler, jobs: Sequence[Sample], batch_size: int) -> lis
     return [[jobs[index] for index in indices] for indices in group_indices([job.size for job in jobs], batch_size)]
 
 
-def _encode_prompts(sampler: Sampler, batches: Sequence[Sequence[Sample]], batch_size: int, stop: StopRequest) -> None:
-    """Encode each distinct prompt of the batches, `batch_size` prompts at a time."""
-    prompts_by_id = {job.prompt.id: job.prompt for job in itertools.chain.from_iterable(batches)}
-    prompts = list(prompts_by_id.values())
+def encode_prompts(context: Context, sampler: Sampler, prompts: Sequence[Prompt]) -> None:
+    """Encode prompts in this process, in batches of `sampling.batch_size`, and count them as progress."""
+    batch_size = context.config.sampling.batch_size
     for start in range(0, len(prompts), batch_size):
-        stop.check()
-        sampler.encode(prompts[start : start + batch_size])
+        context.stop.check()
+        batch = prompts[start : start + batch_size]
+        sampler.encode(batch)
+        context.advance(len(batch))

@@ -71,7 +71,7 @@ def measure(width: int, output: Path) -> dict[str, int]:
     run = build(config, pipeline=pipeline)
     context = run.create_context(StopRequest())
     learner = run.get_learner(context)
-    reports = [summarize_base(run, context, evaluate_base(run, context))]
+    reports = [summarize_base(context, evaluate_base(run, context))]
     publish_base(run, context, reports[0])
     for parameter in learner.weights.parameters:
         parameter.grad = torch.zeros_like(parameter)

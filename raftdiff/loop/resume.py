@@ -501,11 +501,10 @@ def _discard_later_samples(run: Run, store: SampleStore, checkpoint: Checkpoint 
         if not has_earlier_format(saved) and not _diff_settings(run, saved.config):
             num_kept_rounds = count_rounds_per_checkpoint(run.config, run.algorithm)
     _discard_rounds_after(store, round + num_kept_rounds)
-    _discard_rounds_after(SampleStore(store.paths.without_trigger), round)
-    _discard_rounds_after(SampleStore(store.paths.previews), round)
-    for folder in [store.paths.folder, *store.paths.final.glob("*")]:
-        for evaluation_folder in RunPaths(folder).list_evaluations():
-            _discard_rounds_after(SampleStore(evaluation_folder), round)
+    paths = store.paths
+    final_parts = [folder for part in paths.final.glob("*") for folder in RunPaths(part).list_evaluations()]
+    for folder in (paths.without_trigger, paths.previews, *paths.list_evaluations(), *final_parts):
+        _discard_rounds_after(SampleStore(folder), round)
 
 
 def _discard_rounds_after(store: SampleStore, last_round: int) -> None:

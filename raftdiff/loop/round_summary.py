@@ -11,7 +11,7 @@ import torch
 
 from raftdiff.core.class_reward import has_targets
 from raftdiff.core.reward_history import RewardHistory
-from raftdiff.core.types import Evaluation, Example, Group, Phase, RoundReport, ScoredSample
+from raftdiff.core.types import Evaluation, Group, Phase, RoundReport, ScoredSample
 from raftdiff.functional.objectives import compute_evaluation_scores
 from raftdiff.runtime.devices.batches import group_indices
 from raftdiff.stages.context import Context
@@ -19,6 +19,10 @@ from raftdiff.stages.reward_values import read_class_indices
 from raftdiff.verdict.evaluation import TRUNCATED, is_truncated
 
 from .run import Run
+
+EMPTY_BASE_REPORT = RoundReport(
+    round=0, requested=0, scored=0, failed=0, skipped=0, selected=0, rewards={}, training={}
+)
 
 
 def summarize_round(
@@ -36,13 +40,10 @@ def summarize_round(
 
     The costs since the last report are collected and reset. `base` sets the scale of the combined reward.
     """
-    if run.algorithm.trains_on == "samples and data":
-        groups = _exclude_user_data(groups, run.data)  # the round did not generate it
-    all_samples: list[ScoredSample] = []
-    scored_samples: list[ScoredSample] = []
-    for group in groups:
-        all_samples.extend(group.samples)
-        scored_samples.extend(group.scored)
+    # The round did not generate the user's data.
+    data_ids = {example.sample.id for example in run.data} if run.algorithm.trains_on == "samples and data" else set()
+    all_samples = [scored for group in groups for scored in group.samples if scored.sample.id not in data_ids]
+    scored_samples = [scored for group in groups for scored in group.scored if scored.sample.id not in data_ids]
     num_invalid = sum(scored.sample.invalid_reason is not None for scored in all_samples)
     can_skip_prompts = len(run.prompts) > (run.config.prompts.per_round or math.inf)
     return RoundReport(
@@ -62,29 +63,9 @@ def summarize_round(
     )
 
 
-def summarize_base(run: Run, context: Context, evaluations: tuple[Evaluation, ...]) -> RoundReport:
+def summarize_base(context: Context, evaluations: tuple[Evaluation, ...]) -> RoundReport:
     """Build the report of round 0 from the base model's evaluations. All processes must call this."""
-    report = summarize_round(
-        run,
-        context,
-        0,
-        Phase(sampled_round=0),
-        groups=[],
-        history=RewardHistory(),
-        num_examples=0,
-        training={},
-        base=evaluations[0],
-    )
-    return replace(report, evaluations=evaluations)
-
-
-def _exclude_user_data(groups: Sequence[Group], data: Sequence[Example]) -> list[Group]:
-    data_ids = {example.sample.id for example in data}
-    filtered = []
-    for group in groups:
-        generated = tuple(scored for scored in group.samples if scored.sample.id not in data_ids)
-        filtered.append(replace(group, samples=generated))
-    return filtered
+    return replace(EMPTY_BASE_REPORT, evaluations=evaluations, costs=context.collect_costs())
 
 
 def _compute_class_shares(

@@ -68,7 +68,7 @@ def run_rounds(run: Run, *, resume: bool = False) -> Result:
             show_time_left(run, reports)
             encode_prompts_ahead(run, context, first_round=max(1, len(reports)))
             if not reports:
-                reports.append(summarize_base(run, context, evaluate_base(run, context)))
+                reports.append(summarize_base(context, evaluate_base(run, context)))
                 publishing.publish_base(run, context, reports[0])
             with export.export_if_sampling_fails(run, context, reports):
                 take_rounds(run, context, reports, first_step=first_step)

@@ -18,7 +18,7 @@ import torch
 
 from raftdiff.core.errors import ConfigError, RaftdiffError, ScoringError, TrainingError, truncate
 from raftdiff.core.reward import WeightedReward
-from raftdiff.core.types import Example, Group, Moments, RoundReport, Sample, ScoredSample
+from raftdiff.core.types import Example, Group, Moments, Sample, ScoredSample
 from raftdiff.functional.seeds import choose_round_prompts
 from raftdiff.reward_models.batch_dependence import check_batch_dependence
 from raftdiff.reward_models.scoring import compute_differentiable_reward, score_in_batches
@@ -31,6 +31,7 @@ from raftdiff.stages.generation import make_held_out_jobs, make_round_jobs, samp
 from raftdiff.training.learner import Learner
 from raftdiff.verdict.validity import check_finite
 
+from .round_summary import EMPTY_BASE_REPORT
 from .run import Run
 from .selection import group_jobs
 
@@ -184,8 +185,8 @@ def _select(run: Run, sample: Sample) -> list[Example]:
     """Return an example of the sample as the algorithm makes it, or none if it selects nothing."""
     if run.algorithm.trains_on == "data":
         return []
-    base_report = RoundReport(round=0, requested=0, scored=0, failed=0, skipped=0, selected=0, rewards={}, training={})
-    select = partial(run.algorithm.select, round=1, seed=run.config.seed, phase=run.algorithm.phase(1, [base_report]))
+    phase = run.algorithm.phase(1, [EMPTY_BASE_REPORT])
+    select = partial(run.algorithm.select, round=1, seed=run.config.seed, phase=phase)
     if not run.algorithm.samples:
         job = Sample(id=sample.id, prompt=sample.prompt, seed=sample.seed, image=sample.image)
         return select(group_jobs([job]))[:1]

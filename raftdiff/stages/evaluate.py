@@ -287,7 +287,7 @@ class _Evaluator:
 
         values = compute_reward_values(context, samples, rewards, store, round, is_evaluation=True, on_read=on_read)
         signatures, diversity = collector.gather()
-        base_signatures = []
+        base_signatures: list[Signature] = []
         if base is None:
             context.base_signatures[store.paths.folder] = signatures
         else:

@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from raftdiff.config.open_settings import replace_settings
 from raftdiff.config.run_commands import format_evaluate
 from raftdiff.config.schema import ImageSize
 from raftdiff.core.errors import ScoringError, truncate
@@ -221,8 +222,8 @@ class FinalEvaluation:
             return None
         self._log(f"at {size.width}x{size.height} pixels")
         batch_size = int(config.sampling.batch_size / count_full_size_ratio(config))  # as many pixels as in training
-        changes = {"sizes": [ImageSize(height=size.height, width=size.width)], "batch_size": max(1, batch_size)}
-        resized = config.model_copy(update={"sampling": config.sampling.model_copy(update=changes)})
+        sizes = [ImageSize(height=size.height, width=size.width)]
+        resized = replace_settings(config, {"sampling.sizes": sizes, "sampling.batch_size": max(1, batch_size)})
         return self._evaluate("full-size", num_seeds, config=resized, guidance_scales=[self._first_scale])
 
     def _evaluate_other_prompts(self, num_seeds: int) -> PairedEvaluation | None:

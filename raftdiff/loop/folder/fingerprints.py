@@ -88,7 +88,7 @@ def may_move(config: RunConfig, key: str) -> bool:
     """Return whether resuming checks the inputs of a setting as well at another path as at their original one."""
     if key in ("rewards", "evaluation.held_out_rewards"):
         return config.evaluation.verify_rewards
-    recorded = load_fingerprints(config.folder) or {}
+    recorded = load_fingerprints(config.folder)
     return key in recorded if key in _list_other_models(config) else bool(recorded)
 
 
@@ -103,12 +103,11 @@ def _reference_fingerprints(run: Run) -> dict[str, str]:
 
 def _evaluation_fingerprints(run: Run) -> dict[str, str]:
     """Hash the inputs of the base model's evaluation that do not depend on how the run trains."""
-    fingerprints = {
+    return {
         EVALUATION_PROMPTS: _hash([prompt.id for prompt in run.held_out]),  # in order: gains pair samples by position
         EVALUATION_METADATA: _hash({prompt.id: prompt.metadata for prompt in run.held_out}),
+        **_name_components(run.policy.component_fingerprints()),
     }
-    fingerprints |= _name_components(run.policy.component_fingerprints())
-    return fingerprints
 
 
 def _name_components(fingerprints: Mapping[str, str]) -> dict[str, str]:
@@ -132,26 +131,22 @@ def save_fingerprints(folder: Path, fingerprints: Mapping[str, str]) -> None:
     write_file(path, add_checksum(path, content.encode()))
 
 
-def load_fingerprints(folder: Path) -> dict[str, str] | None:
-    """Read the fingerprints of a run folder.
-
-    Returns:
-        What `save_fingerprints` wrote, or None if the file is missing or corrupt.
-    """
+def load_fingerprints(folder: Path) -> dict[str, str]:
+    """Read what `save_fingerprints` wrote to a run folder. Empty if the file is missing or corrupt."""
     try:
         return json.loads(read_verified(RunPaths(folder).fingerprints))["inputs"]
     except OSError:
-        return None
+        return {}
 
 
 def is_evaluated_on(folder: Path, prompts: Sequence[Prompt]) -> bool:
     """Return whether a folder has a run whose evaluation prompts are exactly these."""
-    return (load_fingerprints(folder) or {}).get(EVALUATION_PROMPTS) == _hash([prompt.id for prompt in prompts])
+    return load_fingerprints(folder).get(EVALUATION_PROMPTS) == _hash([prompt.id for prompt in prompts])
 
 
 def is_trained_on(folder: Path, prompts: Sequence[Prompt]) -> bool:
     """Return whether a folder has a run whose training prompts are exactly these."""
-    return (load_fingerprints(folder) or {}).get(TRAINING_PROMPTS) == _hash_training_prompts(prompts)
+    return load_fingerprints(folder).get(TRAINING_PROMPTS) == _hash_training_prompts(prompts)
 
 
 def _hash_training_prompts(prompts: Sequence[Prompt]) -> str:
@@ -160,7 +155,7 @@ def _hash_training_prompts(prompts: Sequence[Prompt]) -> str:
 
 def list_changed_inputs(folder: Path, fingerprints: Mapping[str, str]) -> list[str]:
     """Return the names of the fingerprints that differ from those that a run has recorded."""
-    return _changed_names(load_fingerprints(folder) or {}, fingerprints)
+    return _changed_names(load_fingerprints(folder), fingerprints)
 
 
 def check_fingerprints(run: Run, context: Context, fingerprints: Mapping[str, str], *, started: bool) -> None:
@@ -197,7 +192,7 @@ def check_same_evaluation(folder: Path, run: Run) -> None:
     Raises:
         ResumeError: the evaluation prompts or the components of the model differ.
     """
-    changed = _changed_names(load_fingerprints(folder) or {}, _evaluation_fingerprints(run))
+    changed = list_changed_inputs(folder, _evaluation_fingerprints(run))
     if changed:
         raise ResumeError(
             f"{run.config.folder} cannot be compared with {folder}, because they differ in "
@@ -213,7 +208,7 @@ def find_changed_components(folder: Path, denoiser: str | None, components: Mapp
         denoiser: the hash of the denoiser or language model, or None to leave it out.
         components: the hashes of the others, as in `Policy.component_fingerprints`.
     """
-    recorded = load_fingerprints(folder) or {}
+    recorded = load_fingerprints(folder)
     changed = _changed_names(recorded, _name_components(components))
     # The hash of `adapter.init_from` follows that of the weights.
     if denoiser is not None and not recorded.get(BASE_MODEL, denoiser).startswith(denoiser):
@@ -229,7 +224,7 @@ def check_same_initial_lora(run: Run) -> None:
     """
     config = run.config
     current = run.policy.fingerprint()
-    recorded = (load_fingerprints(config.folder) or {}).get(BASE_MODEL, current)
+    recorded = load_fingerprints(config.folder).get(BASE_MODEL, current)
     # The hash of the LoRA follows that of the model, which may be another checkpoint.
     has_changed = recorded.partition("-")[2] != current.partition("-")[2]
     if has_changed and config.adapter.init_from and config.adapter.reference == "start":
@@ -246,7 +241,7 @@ def check_same_examples(run: Run) -> None:
         DataError: they have changed, so that others would be held out.
     """
     folder = run.config.folder
-    if _changed_names(load_fingerprints(folder) or {}, _reference_fingerprints(run)):
+    if list_changed_inputs(folder, _reference_fingerprints(run)):
         raise DataError(
             f"{EXAMPLE_IMAGES} have changed since {folder} was trained, so examples of the reward could become "
             "judges: restore them"
@@ -255,8 +250,7 @@ def check_same_examples(run: Run) -> None:
 
 def _recorded_fingerprints(run: Run, context: Context) -> dict[str, str]:
     """Return the recorded fingerprints. If they are lost, the stored samples still show the prompts."""
-    recorded = load_fingerprints(context.folder)
-    if recorded is not None:
+    if recorded := load_fingerprints(context.folder):
         return recorded
     context.display.log(
         f"{context.paths.fingerprints} is missing or corrupt, so changes to prompts and models may go unnoticed"

@@ -6,6 +6,7 @@ import logging
 import shutil
 from pathlib import Path
 
+from raftdiff.config.open_settings import replace_settings
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import WeightsError
 from raftdiff.storage.checksums import sha256
@@ -30,7 +31,7 @@ def restore_initial_lora(config: RunConfig) -> RunConfig:
     if not source or not is_intact(copy) or _hash_lora(Path(source)) == _hash_lora(copy):
         return config
     logger.warning("%s is no longer the LoRA that the run started from; using the copy in %s", source, copy)
-    return config.model_copy(update={"adapter": config.adapter.model_copy(update={"init_from": str(copy)})})
+    return replace_settings(config, {"adapter.init_from": str(copy)})
 
 
 def _hash_lora(path: Path) -> list[str]:

@@ -9,9 +9,9 @@ from operator import attrgetter
 from pathlib import Path
 
 from raftdiff.config.loading import load_checkpoint_config, load_default_rounds, load_given_config
-from raftdiff.config.open_settings import reopen_settings
+from raftdiff.config.open_settings import reopen_settings, replace_settings
 from raftdiff.config.paths import find_unused_name
-from raftdiff.config.schema import ModelConfig, RewardConfig, RunConfig
+from raftdiff.config.schema import RewardConfig, RunConfig
 from raftdiff.core.errors import (
     ChangedRunError,
     DeviceMemoryError,
@@ -70,15 +70,13 @@ def advise_run_for_this_machine(config: RunConfig, *, has_user_objects: bool) ->
         options = {name: value for name, value in reward.options.items() if name not in DEVICE_OPTIONS}
         return reward.model_copy(update={"options": options})
 
-    model_defaults = {name: ModelConfig.model_fields[name].default for name in DEVICE_SETTINGS}
-    held_out_rewards = [reset(reward) for reward in config.evaluation.held_out_rewards]
+    model_keys = [f"model.{name}" for name in DEVICE_SETTINGS]
     changes = {
-        "model": config.model.model_copy(update=model_defaults),
-        "training": config.training.model_copy(update={"precision": "auto"}),
         "rewards": [reset(reward) for reward in config.rewards],
-        "evaluation": config.evaluation.model_copy(update={"held_out_rewards": held_out_rewards}),
+        "evaluation.held_out_rewards": [reset(reward) for reward in config.evaluation.held_out_rewards],
     }
-    action, command = _describe_new_run(config.model_copy(update=changes), has_user_objects=has_user_objects)
+    portable = reopen_settings(replace_settings(config, changes), ["training.precision", *model_keys])
+    action, command = _describe_new_run(portable, has_user_objects=has_user_objects)
     return f"A started run keeps its dtype, quantization and rewards. To {action} on this machine, run `{command}`"
 
 

@@ -9,9 +9,7 @@ from raftdiff.loop.blocks import count_rounds_per_checkpoint, ends_block
 from raftdiff.loop.run import Run
 from raftdiff.loop.stop_conditions import get_stop_reason
 from raftdiff.loop.time_left import show_time_left
-from raftdiff.reporting.model_card import (
-    build_provenance,
-)
+from raftdiff.reporting.model_card import build_provenance
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.tables import flatten_metrics
 from raftdiff.reporting.tracking import Tracker

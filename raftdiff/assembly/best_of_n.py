@@ -134,11 +134,7 @@ class BestCandidate:
 
 
 def select_best(groups: Sequence[Group]) -> list[BestCandidate]:
-    """Select the sample with the highest reward in each group.
-
-    Returns:
-        One candidate for each group, in order. Groups in which no sample has a reward are skipped.
-    """
+    """Select the sample with the highest reward in each group, in order. Groups without any reward are skipped."""
     winners = []
     for group in groups:
         if group.scored:

@@ -103,11 +103,7 @@ def replace_atomically(target: Path, *, size: int, durable: bool = True) -> Iter
 
 
 def folder_size(folder: Path) -> int:
-    """Return the total size of the files in a folder and its subfolders, in bytes.
-
-    Args:
-        folder: the folder. Other processes may add and remove files meanwhile.
-    """
+    """Return the bytes of all files below a folder. Other processes may add and remove files meanwhile."""
     size = 0
     for path in folder.rglob("*"):
         with suppress(FileNotFoundError):
@@ -138,11 +134,7 @@ def clean_staging(folder: Path) -> None:
 
 
 def remove(path: Path) -> None:
-    """Delete a file or folder atomically: an interruption never leaves a part of it under its name.
-
-    Args:
-        path: the file or folder. It need not exist.
-    """
+    """Delete a file or folder, if it exists, atomically: an interruption never leaves a part of it under its name."""
     if not path.exists():
         return
     temporary = _make_staging_path(path)

@@ -33,11 +33,7 @@ class MatchStore:
         write_file(path, add_checksum(path, content.encode()))
 
     def read_matches(self, round: int) -> dict[str, ReferenceMatch]:
-        """Read what `write_matches` wrote.
-
-        Returns:
-            The matches by sample id. Empty if the file is missing or corrupt.
-        """
+        """Read the matches of a round by sample id. Empty if the file is missing or corrupt."""
         try:
             rows = json.loads(read_verified(self._get_matches_path(round)))["matches"]
         except OSError:
@@ -45,12 +41,7 @@ class MatchStore:
         return {sample_id: ReferenceMatch(**row) for sample_id, row in rows.items()}
 
     def write_thumbnail(self, digest: str, image: Image.Image) -> None:
-        """Write the thumbnail of an example.
-
-        Args:
-            digest: the example's `ReferenceImage.digest`.
-            image: the example. It is scaled down in place to `THUMBNAIL_SIDE`.
-        """
+        """Scale an example down in place to `THUMBNAIL_SIDE`, and write it under its `ReferenceImage.digest`."""
         image.thumbnail((THUMBNAIL_SIDE, THUMBNAIL_SIDE))
         buffer = io.BytesIO()
         image.save(buffer, "png")

@@ -116,11 +116,7 @@ def _serialize(batch: pa.RecordBatch) -> bytes:
 
 
 def list_shard(file: Path, shard: int) -> list[Sample]:
-    """List the samples of a shard, without verifying its checksum.
-
-    Returns:
-        The samples. Their images, latents and trajectory states are on the meta device; see `read_tensors`.
-    """
+    """List the samples of a shard, without verifying it. Their tensors are on the meta device; see `read_tensors`."""
     return _list_index(_map_shard(file).drop_columns(TENSOR_SCHEMA.names), file, shard)
 
 

@@ -100,11 +100,7 @@ def _list_needed_rounds(run: Run, reports: Sequence[RoundReport]) -> list[int]:
 
 
 def get_reward_sources(run: Run) -> dict[str, str | None]:
-    """Return where the model weights of each reward come from.
-
-    Returns:
-        `Reward.weights_from` of each training and held-out reward, by its name.
-    """
+    """Return `Reward.weights_from` of each training and held-out reward, by its name."""
     return {weighted.reward.name: weighted.reward.weights_from for weighted in (*run.rewards, *run.held_out_rewards)}
 
 
@@ -115,9 +111,5 @@ def load_round_into_policy(run: Run, round: int, strength: float) -> None:
 
 
 def load_export_adapter(checkpoint: Checkpoint) -> Mapping[str, torch.Tensor]:
-    """Load the adapter weights to export.
-
-    Returns:
-        The tensors by name: the EMA weights if the checkpoint has them, otherwise the trained ones.
-    """
+    """Load the adapter to export: the EMA weights if the checkpoint has them, otherwise the trained ones."""
     return checkpoint.tensors("ema" if "ema" in checkpoint.meta["parts"] else "adapter")

@@ -37,11 +37,7 @@ BLOCK_BYTES = 4096
 
 
 def compute_fingerprints(run: Run) -> dict[str, str]:
-    """Hash the inputs of a run.
-
-    Returns:
-        A hash or a short value for each input, by the name that error messages use for it.
-    """
+    """Return a hash or a short value for each input of a run, by the name that error messages use for it."""
     return {
         **_evaluation_fingerprints(run),
         **_reference_fingerprints(run),

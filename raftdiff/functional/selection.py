@@ -187,11 +187,6 @@ def _dominates(a: ScoredSample, b: ScoredSample) -> bool:
     return is_never_worse and is_ever_better
 
 
-def select_above_threshold(groups: Sequence[Group], threshold: float, *, key: Key = reward_key) -> list[ScoredSample]:
-    """Select the samples whose key is strictly above a threshold (the filter of ReST, arXiv 2308.08998)."""
-    return [scored for scored in _rank_groups(groups, key) if key(scored) > threshold]
-
-
 def select_above_global(groups: Sequence[Group], threshold: float) -> list[ScoredSample]:
     """Select by a threshold on rewards that are scaled to [0, 1] over all groups (ReST's `global` rule).
 
@@ -200,12 +195,11 @@ def select_above_global(groups: Sequence[Group], threshold: float) -> list[Score
         threshold: in [0, 1). At 0 every sample is kept, even the worst.
 
     Returns:
-        Every sample whose scaled reward is above `threshold`.
+        Every sample whose scaled reward is strictly above `threshold`.
     """
     scaled_rewards = min_max_scale(groups)
-    if threshold == 0:
-        threshold = -math.inf
-    return select_above_threshold(groups, threshold, key=lambda scored: scaled_rewards[scored.sample.id])
+    ranked = _rank_groups(groups, key=lambda scored: scaled_rewards.get(scored.sample.id, math.nan))
+    return [scored for scored in ranked if threshold == 0 or scaled_rewards[scored.sample.id] > threshold]
 
 
 def min_max_scale(groups: Sequence[Group]) -> dict[str, float]:

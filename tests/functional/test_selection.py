@@ -17,7 +17,6 @@ from raftdiff.functional.selection import (
     select_above_global,
     select_above_interpolation,
     select_above_percentile,
-    select_above_threshold,
     select_best_overall,
     select_best_per_group,
     select_hybrid,
@@ -68,8 +67,8 @@ def test_hybrid_keeps_top_group_winners():
 
 
 def test_threshold_is_strict():
-    assert get_ids(select_above_threshold(GROUPS, 5.0)) == ["b-0", "b-1", "b-2"]
-    assert select_above_threshold(GROUPS, 9.0) == []
+    assert get_ids(select_above_global(GROUPS, 5 / 9)) == ["b-0", "b-1", "b-2"]
+    assert select_above_global(GROUPS, 1.0) == []
 
 
 def test_keep_above_sample_count_keeps_all():
@@ -89,7 +88,7 @@ def test_failed_samples_are_excluded():
     assert get_ids(select_best_per_group(groups)) == ["a-2", "c-1"]
     assert get_ids(select_best_overall(groups, 2)) == ["a-2", "c-1"]
     assert get_ids(select_hybrid(groups, 3)) == ["a-2", "c-1"]
-    assert get_ids(select_above_threshold(groups, -2.5)) == ["a-2", "c-1"]
+    assert get_ids(select_above_global(groups, 0.25)) == ["a-2", "c-1"]
     assert get_ids(sorted(select_random_per_group(groups, 3, round=0, seed=0), key=lambda s: s.sample.id)) == [
         "a-0",
         "a-2",
@@ -100,7 +99,7 @@ def test_failed_samples_are_excluded():
 def test_empty_or_unscored_groups_select_nothing():
     for groups in ([], [make_group("a", None, None)], [make_group("a")]):
         assert select_best_per_group(groups) == select_best_overall(groups, 3) == select_hybrid(groups, 3) == []
-        assert select_above_threshold(groups, 0.0) == select_random_per_group(groups, round=0, seed=0) == []
+        assert select_above_global(groups, 0.0) == select_random_per_group(groups, round=0, seed=0) == []
 
 
 def test_ranking_subtracts_the_penalty():

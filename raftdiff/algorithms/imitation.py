@@ -9,11 +9,11 @@ its prompt, as a baseline.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from itertools import cycle
-from typing import NamedTuple, cast
+from typing import cast
 
 import torch
 from pydantic.dataclasses import dataclass
@@ -21,33 +21,12 @@ from pydantic.dataclasses import dataclass
 from raftdiff.config.schema import NonNegativeFloat, RunConfig, UnitInterval
 from raftdiff.core.algorithm import Algorithm
 from raftdiff.core.policy import ImagePolicy, Policy
-from raftdiff.core.types import Batch, Example, Group, Sample, ScoredSample, TrainingNoise
+from raftdiff.core.types import Batch, Example, Group, ScoredSample
 from raftdiff.functional.losses import signed_denoising_loss, weighted_loss
-from raftdiff.functional.selection import Key, find_tied_for_last, pair_by_gap
+from raftdiff.functional.selection import find_tied_for_last, reward_key
 from raftdiff.runtime.devices.memory import to_device
 
 logger = logging.getLogger(__name__)
-
-
-class Rows(NamedTuple):
-    """The N samples of a batch of B examples: the winners, then their losers. The user's own examples have no loser."""
-
-    samples: list[Sample]
-    noise: TrainingNoise
-    """A loser has the noise of its winner."""
-    example_index_N: torch.Tensor
-
-    @classmethod
-    def from_batch(cls, batch: Batch) -> Rows:
-        """List the samples of a batch."""
-        paired = [index for index, example in enumerate(batch.examples) if example.others]
-        samples = [*batch.samples, *(batch.examples[index].others[0].sample for index in paired)]
-        indices = [*range(len(batch.examples)), *paired]
-        return cls(samples, batch.noise.rows(indices), to_device(torch.tensor(indices), batch.weight_B.device))
-
-    def sum_by_example(self, value_N: torch.Tensor, batch: Batch) -> torch.Tensor:
-        """Add up the values of each winner and its loser, [B]."""
-        return torch.zeros_like(batch.weight_B).index_add(0, self.example_index_N, value_N)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -118,7 +97,7 @@ class Imitation(Algorithm):
         return kept
 
     def _add_losers(
-        self, examples: Sequence[Example], rankings: Sequence[Sequence[ScoredSample]], round: int, key: Key | None
+        self, examples: Sequence[Example], rankings: Iterable[Sequence[ScoredSample]], round: int, *, by_gap: bool
     ) -> list[Example]:
         """Pair the best sample of each prompt with its worst, the second best with the second worst, and so on.
 
@@ -126,7 +105,8 @@ class Imitation(Algorithm):
             examples: the selected samples. The user's own need no baseline, and are returned as they are.
             rankings: the samples of each prompt, best first.
             round: the number of the round.
-            key: the value in which a winner must be better than its loser, or None if the rankings are random.
+            by_gap: a close pair says little, so weight each by its gap, relative to that between the prompt's best
+                and worst sample, and leave out ties. False if the rankings are random.
         """
         selected = {example.sample.id: example for example in examples}
         pairs = []
@@ -134,13 +114,15 @@ class Imitation(Algorithm):
             generated = [scored for scored in ranking if not scored.sample.is_user_data]
             winners = [scored for scored in generated if scored.sample.id in selected]
             losers = [scored for scored in reversed(generated) if scored.sample.id not in selected]
-            if key is None:
-                for winner, loser in zip(winners, cycle(losers)):
-                    pairs.append(replace(selected[winner.sample.id], others=(Example(sample=loser.sample),)))
-                continue
-            for pair in pair_by_gap(winners, losers, generated, key):
-                example = selected[pair.sample.id]
-                pairs.append(replace(example, weight=pair.weight * example.weight, others=pair.others))
+            for winner, loser in zip(winners, cycle(losers)):
+                example = selected[winner.sample.id]
+                weight = example.weight
+                if by_gap:
+                    gap = reward_key(winner) - reward_key(loser)
+                    if gap <= 0:
+                        continue
+                    weight *= gap / (reward_key(generated[0]) - reward_key(generated[-1]))
+                pairs.append(replace(example, weight=weight, others=(Example(sample=loser.sample),)))
         kept = pairs + [example for example in examples if example.sample.is_user_data]
         if examples and not kept:
             logger.info("round %d: all selected samples are skipped, because no prompt has a worse one left", round)
@@ -156,15 +138,24 @@ class Imitation(Algorithm):
         self, policy: ImagePolicy, batch: Batch
     ) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
         """Draw the policy's predictions to the winners, and equally far from the losers."""
-        rows = Rows.from_batch(batch)
+        # The N rows are the winners, then their losers with the same noise. The user's own examples have no loser.
         num_winners = len(batch.examples)
+        paired = [index for index, example in enumerate(batch.examples) if example.others]
+        samples = [*batch.samples, *(batch.examples[index].others[0].sample for index in paired)]
+        example_indices = [*range(num_winners), *paired]
+        example_index_N = to_device(torch.tensor(example_indices), batch.weight_B.device)
         # Only the losers' targets are mirrored. A batch without any takes one row, as sharded weights need the passes.
-        start = min(num_winners, len(rows.samples) - 1)
-        center_rows = (rows.samples[start:], rows.noise.rows(range(start, len(rows.samples))))
-        with torch.no_grad():  # first, while no activations are held
-            old = _predict(policy, batch.use_old_policy, *center_rows) if batch.updates else None
-            reference = _predict(policy, policy.reference, *center_rows) if self.reference_weight else None
-        output = policy.denoise(rows.samples, rows.noise)
+        start = min(num_winners, len(samples) - 1)
+
+        @torch.no_grad()
+        def predict_losers(weights: AbstractContextManager[None]) -> torch.Tensor:
+            with weights:
+                return policy.denoise(samples[start:], batch.noise.rows(example_indices[start:])).prediction
+
+        # These two come first, while no activations are held.
+        old = predict_losers(batch.use_old_policy()) if batch.updates else None
+        reference = predict_losers(policy.reference()) if self.reference_weight else None
+        output = policy.denoise(samples, batch.noise.rows(example_indices))
         center = output.prediction[start:].detach() if old is None else old  # the first step has the old weights
         if reference is not None:
             center = center.lerp(reference, self.reference_weight)
@@ -172,15 +163,5 @@ class Imitation(Algorithm):
         sign_N = torch.ones_like(output.loss_B)
         sign_N[num_winners:] = -1
         error_N = signed_denoising_loss(output.prediction, center, output.target, sign_N)
-        loss_B = batch.weight_B * rows.sum_by_example(output.loss_weight_B * error_N, batch)
-        return loss_B, {"error": output.loss_B[:num_winners].detach()}
-
-
-def _predict(
-    policy: ImagePolicy,
-    use_weights: Callable[[], AbstractContextManager[None]],
-    samples: Sequence[Sample],
-    noise: TrainingNoise,
-) -> torch.Tensor:
-    with use_weights():
-        return policy.denoise(samples, noise).prediction
+        pair_loss_B = torch.zeros_like(batch.weight_B).index_add(0, example_index_N, output.loss_weight_B * error_N)
+        return batch.weight_B * pair_loss_B, {"error": output.loss_B[:num_winners].detach()}

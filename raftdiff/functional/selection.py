@@ -10,9 +10,8 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from itertools import cycle
 from typing import Literal, cast
 
 import numpy as np
@@ -44,25 +43,6 @@ def rank_group(group: Group, key: Key = reward_key) -> list[ScoredSample]:
     """
     candidates = [scored for scored in group.samples if _has_finite_key(scored, key)]
     return sorted(candidates, key=key, reverse=True)
-
-
-def pair_by_gap(
-    winners: Iterable[ScoredSample], losers: Iterable[ScoredSample], ranking: Sequence[ScoredSample], key: Key
-) -> list[Example]:
-    """Pair winners with losers in turn. A close pair says little, so each is weighted by its gap.
-
-    Args:
-        winners: samples of one prompt, best first.
-        losers: samples of that prompt, worst first. They are repeated if there are fewer.
-        ranking: all its samples, best first. The gap between the first and the last has the weight 1.
-        key: the value in which a winner must be better than its loser. Other pairs are left out.
-    """
-    pairs = []
-    for winner, loser in zip(winners, cycle(losers)):
-        if key(winner) > key(loser):
-            weight = (key(winner) - key(loser)) / (key(ranking[0]) - key(ranking[-1]))
-            pairs.append(Example(sample=winner.sample, weight=weight, others=(Example(sample=loser.sample),)))
-    return pairs
 
 
 def weigh_pairs_by_range(examples: Sequence[Example], groups: Sequence[Group]) -> list[Example]:

@@ -28,28 +28,13 @@ OUTLIER_DISTANCE = 3.0  # from the middle 80% of a reward's scores, in multiples
 Scalarizer = Callable[[torch.Tensor], torch.Tensor]
 
 
-def soft_max_min(z_R: torch.Tensor, temperature: float = 1.0) -> torch.Tensor:
-    """Compute a soft minimum of the objectives, sum_i softmax(-z / temperature)_i z_i.
-
-    Args:
-        z_R: the objectives, [R] or [R, N].
-        temperature: a high value approaches the mean, and a low value the minimum.
-
-    Returns:
-        A scalar, or [N].
-    """
-    return (torch.softmax(-z_R / temperature, dim=0) * z_R).sum(0)
+def _soft_max_min(z_R: torch.Tensor) -> torch.Tensor:
+    """Return a soft minimum of the objectives, sum_i softmax(-z)_i z_i."""
+    return (torch.softmax(-z_R, dim=0) * z_R).sum(0)
 
 
-def bernoulli_nash(z_R: torch.Tensor) -> torch.Tensor:
-    """Compute the geometric mean of softplus(z). Softplus makes the objectives positive and keeps their order.
-
-    Args:
-        z_R: the objectives, [R] or [R, N].
-
-    Returns:
-        A scalar, or [N].
-    """
+def _bernoulli_nash(z_R: torch.Tensor) -> torch.Tensor:
+    """Return the geometric mean of softplus(z). Softplus makes the objectives positive and keeps their order."""
     log_R = torch.where(z_R < -30, z_R, F.softplus(z_R.clamp(min=-30)).log())  # far below 0, softplus is e^z
     return log_R.mean(0).exp()
 
@@ -69,29 +54,12 @@ SCALARIZERS: Mapping[CombineMethod, Scalarizer] = {
     # These three differ only in how they standardize, see `compute_objectives`.
     **dict.fromkeys(("sum", "standardized", "weighted-linear"), lambda z_R: z_R.sum(0)),
     "worst-case": lambda z_R: z_R.amin(0),
-    "soft-max-min": soft_max_min,
+    "soft-max-min": _soft_max_min,
     "uncertainty-weighted": _uncertainty_weighted,
     "lower-quantile": _lower_quantile,
     "max-median": lambda z_R: z_R.quantile(0.5, dim=0),
-    "bernoulli-nash": bernoulli_nash,
+    "bernoulli-nash": _bernoulli_nash,
 }
-
-
-def scalarize(z_R: torch.Tensor, method: CombineMethod) -> torch.Tensor:
-    """Combine objectives into one number for each sample.
-
-    Args:
-        z_R: the objectives, [R] or [R, N].
-        method: the name of the scalarizer.
-
-    Returns:
-        A scalar, or [N]. NaN for a sample with an objective that is NaN.
-
-    Example:
-        >>> scalarize(torch.tensor([20.0, -5.0]), "worst-case")
-        tensor(-5.)
-    """
-    return torch.where(z_R.isnan().any(0), math.nan, SCALARIZERS[method](z_R))
 
 
 def scalarize_applicable(
@@ -153,8 +121,8 @@ def compute_combined_reward(
     references: Mapping[str, Moments],
 ) -> torch.Tensor:
     """Scalarize the result of `compute_objectives`, float64 [N]. With fixed `references`, rounds are comparable."""
-    objectives = compute_objectives(values, weights, method, references)
-    return scalarize(torch.stack(list(objectives.values())), method)
+    z_RN = torch.stack(list(compute_objectives(values, weights, method, references).values()))
+    return torch.where(z_RN.isnan().any(0), math.nan, SCALARIZERS[method](z_RN))
 
 
 def standardize(value_N: torch.Tensor, reference: Moments | None = None) -> torch.Tensor:
@@ -438,19 +406,15 @@ def compare_objectives(groups: Sequence[Group]) -> ObjectiveComparison | None:
         The statistics, or None if fewer than two rewards have a weight or fewer than two samples have them all.
     """
     scored_groups = [group for group in groups if group.scored]
-    samples: list[ScoredSample] = []
-    for group in scored_groups:
-        samples.extend(group.scored)
+    samples = [scored for group in scored_groups for scored in group.scored]
     names = tuple(dict.fromkeys(name for scored in samples for name in scored.objectives))
     samples = [scored for scored in samples if len(scored.objectives) == len(names)]
     if len(names) < 2 or len(samples) < 2:
         return None
 
-    rows = []
-    for scored in samples:
-        rows.append([scored.objectives[name] for name in names])
+    objective_NR = np.array([[scored.objectives[name] for name in names] for scored in samples])
     with np.errstate(invalid="ignore", divide="ignore"):
-        correlation_RR = np.corrcoef(np.array(rows), rowvar=False)
+        correlation_RR = np.corrcoef(objective_NR, rowvar=False)
 
     num_disagreements = sum(not _has_common_best(group.scored) for group in scored_groups)
     return ObjectiveComparison(

@@ -26,6 +26,7 @@ MAX_SCALE = 1e3
 MIN_STRENGTH = 0.1  # of a weight relative to its interval; a weight of 0 would need infinitely many pairs
 RIDGE_PENALTY = 3.0  # for differences of features with a mean norm of 1
 MAX_VALIDATED_PAIRS = 2000  # they give the accuracy to about one point
+NUM_FOLDS = 5  # of `cross_validate`
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -214,7 +215,7 @@ def fit_objective_weights(
         DataError: an objective does not differ in any pair, or the pairs are linearly separable, so that the weights
             would be infinite.
     """
-    weight_R, rms_R, influence_NR = fit_weights(names, difference_NR)
+    weight_R, rms_R, influence_NR = _fit_weights(names, difference_NR)
     weights = []
     for index, name in enumerate(names):
         interval = prompt_interval(float(weight_R[index]), influence_NR[:, index], prompts)
@@ -235,20 +236,8 @@ def estimate_pair_factor(weights: Sequence[ObjectiveWeight]) -> float:
     return max(strength, MIN_STRENGTH) ** -2
 
 
-def fit_weights(names: Sequence[str], difference_NR: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Fit the weights of `fit_objective_weights`, without their intervals.
-
-    Args:
-        names: the names of the R objectives.
-        difference_NR: [N, R], the scores of the preferred sample minus those of the other sample.
-
-    Returns:
-        The weights [R], the root mean squares of the differences [R], and the influence of each pair on the weights
-        [N, R].
-
-    Raises:
-        DataError: an objective does not differ in any pair, or the pairs are linearly separable.
-    """
+def _fit_weights(names: Sequence[str], difference_NR: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Return the weights of `fit_objective_weights` [R], their deviations [R], and each pair's influence [N, R]."""
     rms_R = np.sqrt((difference_NR**2).mean(axis=0)) if len(difference_NR) else np.zeros(len(names))
     constant_names = [name for name, rms in zip(names, rms_R, strict=True) if not rms > 0]
     if constant_names:
@@ -276,32 +265,29 @@ def fit_weights(names: Sequence[str], difference_NR: np.ndarray) -> tuple[np.nda
     return weight_R, rms_R, influence_NR
 
 
-def cross_validate(
-    names: Sequence[str], difference_NR: np.ndarray, groups: Sequence[str], folds: int = 5
-) -> np.ndarray:
+def cross_validate(names: Sequence[str], difference_NR: np.ndarray, groups: Sequence[str]) -> np.ndarray:
     """Predict each pair with weights that were fitted on the other folds (grouped k-fold cross-validation).
 
     Args:
         names: the names of the R objectives.
         difference_NR: [N, R], the scores of the preferred sample minus those of the other sample.
         groups: [N], the group of each pair, such as its prompt. The pairs of a group are held out together.
-        folds: the number of folds.
 
     Returns:
         The weighted sum of each pair's differences, [N]: the predicted log-odds of the preferred sample.
 
     Raises:
-        DataError: there are fewer than two groups, or `fit_weights` fails on a fold.
+        DataError: there are fewer than two groups, or `fit_objective_weights` would fail on a fold.
     """
     indices = {group: index for index, group in enumerate(dict.fromkeys(groups))}
     if len(indices) < 2:
         raise DataError(
             f"there are held-out pairs of {len(indices)} prompts, but at least 2 are needed; label more pairs"
         )
-    fold_N = np.array([indices[group] % folds for group in groups])
+    fold_N = np.array([indices[group] % NUM_FOLDS for group in groups])
     logit_N = np.empty(len(groups))
     for fold in np.unique(fold_N):
         in_fold_N = fold_N == fold
-        weight_R, rms_R, _ = fit_weights(names, difference_NR[~in_fold_N])
+        weight_R, rms_R, _ = _fit_weights(names, difference_NR[~in_fold_N])
         logit_N[in_fold_N] = difference_NR[in_fold_N] @ (weight_R / rms_R)
     return logit_N

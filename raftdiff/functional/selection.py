@@ -336,31 +336,15 @@ def whiten(rows: Sequence[Sequence[float]]) -> list[np.ndarray]:
     """Standardize values by the mean and the population std of all rows together.
 
     Args:
-        rows: sequences of any lengths.
+        rows: at least one sequence, of any lengths.
 
     Returns:
         The standardized rows. All values are 0 if they were equal.
     """
-    if not rows:
-        return []
     all_values = np.concatenate(rows)
     mean = all_values.mean()
     std = all_values.std()
     return [(np.array(row) - mean) / (std + 1e-8) for row in rows]
-
-
-def softmax_weights(values: Sequence[float], temperature: float) -> list[float]:
-    """Compute softmax weights with a mean of 1.
-
-    Args:
-        values: [N], at least one.
-        temperature: above 0.
-
-    Returns:
-        N * softmax(values / temperature).
-    """
-    weight_N = scipy.special.softmax(np.array(values) / temperature) * len(values)
-    return [float(weight) for weight in weight_N]
 
 
 def vmpo_weights(advantage_N: Sequence[float], epsilon: float) -> list[float]:
@@ -379,7 +363,7 @@ def vmpo_weights(advantage_N: Sequence[float], epsilon: float) -> list[float]:
     top_advantages = [advantage_N[index] for index in top_indices]
     temperature = vmpo_temperature(top_advantages, epsilon)
     weight_N = np.zeros(len(advantage_N))
-    weight_N[top_indices] = softmax_weights(top_advantages, temperature)
+    weight_N[top_indices] = scipy.special.softmax(np.array(top_advantages) / temperature) * num_top
     return weight_N.tolist()
 
 

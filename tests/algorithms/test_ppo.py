@@ -163,7 +163,6 @@ def test_whitening_spans_all_tokens():
     found = whiten([[1.0, 1.0, 1.0], [5.0]])
     assert found[0] == pytest.approx([-1 / math.sqrt(3)] * 3) and found[1] == pytest.approx([math.sqrt(3)])
     assert [row.tolist() for row in whiten([[2.0], [2.0, 2.0]])] == [[0.0], [0.0, 0.0]]
-    assert whiten([]) == []
 
 
 def test_clipped_value_loss_takes_larger_error():

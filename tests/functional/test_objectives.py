@@ -17,10 +17,7 @@ from raftdiff.functional.objectives import (
     compare_objectives,
     compute_combined_reward,
     compute_moments,
-    compute_objectives,
     merge_moments,
-    scalarize,
-    soft_max_min,
     update_moments,
 )
 from raftdiff.stages.stored_scores import group_scored_samples
@@ -84,11 +81,6 @@ def test_lower_quantile_averages_smallest_objectives():
     assert SCALARIZERS["lower-quantile"](make_column(4.0, 3.0)).tolist() == [3.0] * 2
 
 
-def test_soft_max_min_interpolates_between_min_and_mean():
-    assert soft_max_min(make_column(3.0, -1.0, 2.0), temperature=1e-3)[0].item() == pytest.approx(-1.0)
-    assert soft_max_min(make_column(3.0, -1.0, 4.0), temperature=1e6)[0].item() == pytest.approx(2.0, abs=1e-5)
-
-
 def test_bernoulli_nash_preserves_order_of_low_scores():
     values = [SCALARIZERS["bernoulli-nash"](make_column(z, z))[0].item() for z in (-400.0, -40.0, -30.0, -29.9, 800.0)]
     assert values == sorted(values) and values[0] > 0 and values[-1] == pytest.approx(800)
@@ -96,8 +88,8 @@ def test_bernoulli_nash_preserves_order_of_low_scores():
 
 def test_scalarizer_applies_weights_first_and_propagates_missing_scores():
     values = {"a": torch.tensor([2.0, 2.0]), "b": torch.tensor([-6.0, torch.nan]), "c": torch.tensor([torch.nan] * 2)}
-    objectives = compute_objectives(values, {"a": 1.0, "b": 0.5, "c": 0.0}, "sum", {})
-    reward_N = scalarize(torch.stack(list(objectives.values())), "worst-case")
+    references = dict.fromkeys(values, Moments(count=9, mean=0.0, variance=1.0))
+    reward_N = compute_combined_reward(values, {"a": 1.0, "b": 0.5, "c": 0.0}, "worst-case", references)
     assert reward_N[0] == -3.0
     assert reward_N[1].isnan()
 

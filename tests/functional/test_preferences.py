@@ -198,7 +198,7 @@ def test_weight_interval_is_clustered_by_prompt():
 def test_cross_validation_groups_by_prompt():
     x_NR = np.array([[1.0], [1.0], [1.0], [-1.0], [-1.0], [1.0], [2.0], [-3.0]])
     prompts = ["p", "p", "p", "p", "q", "q", "r", "r"]
-    sum_N = cross_validate(["a"], x_NR, prompts, folds=3)
+    sum_N = cross_validate(["a"], x_NR, prompts)
     without_p = fit_objective_weights(["a"], x_NR[4:], prompts[4:])[0].raw
     assert sum_N[:4].tolist() == pytest.approx([without_p, without_p, without_p, -without_p])
     without_r = fit_objective_weights(["a"], x_NR[:6], prompts[:6])[0].raw

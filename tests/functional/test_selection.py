@@ -22,7 +22,6 @@ from raftdiff.functional.selection import (
     select_hybrid,
     select_pareto_front,
     select_random_per_group,
-    softmax_weights,
     vmpo_temperature,
     vmpo_weights,
     weigh_pairs_by_range,
@@ -226,16 +225,10 @@ def test_advantage_is_reward_minus_prompt_mean():
     assert found == {"a-0": -2.0, "a-2": 2.0, "b-0": 0.0}
 
 
-def test_softmax_weights_have_mean_1():
-    # exp(0), exp(ln 3): shares of a quarter and three quarters, of two samples
-    assert softmax_weights([0.0, 0.5 * math.log(3)], 0.5) == pytest.approx([0.5, 1.5])
-    assert softmax_weights([1e6, 0.0], 1e-3) == [2.0, 0.0]
-
-
 def test_vmpo_temperature_meets_kl_constraint():
     advantage_N = [2.0, 0.5, -0.25, -1.0]
     for epsilon in (0.01, 0.1, 1.0):
-        fraction_N = [w / 4 for w in softmax_weights(advantage_N, vmpo_temperature(advantage_N, epsilon))]
+        fraction_N = [w / 4 for w in vmpo_weights(advantage_N + [-9.0] * 4, epsilon)[:4]]
         assert sum(p * math.log(4 * p) for p in fraction_N) == pytest.approx(epsilon, rel=1e-3)
     # scaling and moving the advantages scales the temperature with them
     assert vmpo_temperature([23.0, 8.0, 0.5, -7.0], 0.1) == pytest.approx(
@@ -249,6 +242,7 @@ def test_vmpo_keeps_top_half_with_mean_weight_1():
     assert weights[1] > weights[3] > weights[0] > 0 and sum(weights) == pytest.approx(3.0)
     assert vmpo_weights([1.0, 1.0, 1.0, 1.0], 0.1) == [1.0, 1.0, 0.0, 0.0]
     assert vmpo_weights([0.5], 0.1) == [1.0]
+    assert vmpo_weights([1e6 + 1, 1e6, 0.0, 0.0], 10.0) == pytest.approx([2.0, 0.0, 0.0, 0.0])  # without an overflow
 
 
 def make_objective_group(text: str, *rows: tuple[float, ...]) -> Group:

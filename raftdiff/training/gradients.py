@@ -248,10 +248,8 @@ class GradientComputer:
         else:
             block_starts = [start for start in block_starts if start + rank < len(sizes)]
             keys = [sizes[start + rank] for start in block_starts]
-        micro_batches = []
-        for blocks in group_indices(keys, self.micro_batch_size):
-            micro_batches.append([block_starts[block] + rank for block in blocks])
-        return micro_batches
+        groups = group_indices(keys, self.micro_batch_size)
+        return [[block_starts[block] + rank for block in blocks] for blocks in groups]
 
     def state(self) -> dict[str, float]:
         """Return the numbers that a checkpoint saves."""

@@ -100,11 +100,8 @@ class Learner:
         self.policy = policy
         self.algorithm = algorithm
         self.round = 0
-        self._config = training
-        self._adapter = config.adapter
+        self._config = config
         self._seed = config.seed
-        self._num_rounds = config.rounds
-        self._batch_size = config.sampling.batch_size
         self._is_averaged = False
         self._accelerator = accelerator = accelerator or Accelerator()
         self._batcher = batcher or make_probe_batcher(config, accelerator)
@@ -116,12 +113,11 @@ class Learner:
             policy, self.weights, base_samples, training.timesteps, batcher=self._batcher, accelerator=accelerator
         )
         self.optimizer = self._build_optimizer()
-        self._accepted_losses = config.evaluation.accepted_losses
         self._progress: dict[str, RewardProgress] = {}
         self._totals: dict[str, float] = {}  # the round's batches, skipped batches, and sums of metrics
 
     def _build_optimizer(self) -> RoundOptimizer:
-        optimizer_class = NaturalGradient if self._config.optimizer == "kfac" else BatchOptimizer
+        optimizer_class = NaturalGradient if self._config.training.optimizer == "kfac" else BatchOptimizer
         return optimizer_class(self.gradients, self.weights, self._meter)
 
     def update(
@@ -183,7 +179,7 @@ class Learner:
         """Return the groups with the penalties that they are ranked by, and the metrics of those."""
         metrics: dict[str, float] = {}
         if self.policy.modality == "image" and self.algorithm.trains_on_pairs:
-            groups, metrics = protect_rewards(groups, progress, self._accepted_losses)
+            groups, metrics = protect_rewards(groups, progress, self._config.evaluation.accepted_losses)
         if kl_weight := phase.kl_scale * self.algorithm.ranking_penalty:
             total_drift = None  # the log-ratios of texts have a unit without it
             if isinstance(self.policy, ImagePolicy):
@@ -211,11 +207,11 @@ class Learner:
         if not self.algorithm.needs_log_ratio:
             return groups
         samples = [scored.sample for group in groups for scored in group.scored]
-        mapper = SampleMapper(
-            accelerator=self._accelerator, batcher=self._batcher, batch_size=self._batch_size, on_batch=on_batch
-        )
+        size = self._config.sampling.batch_size
+        mapper = SampleMapper(accelerator=self._accelerator, batcher=self._batcher, batch_size=size, on_batch=on_batch)
+        estimate = partial(estimate_round_log_ratios, self.policy, seed=self._seed, round=round)
         with self.weights.use_old():  # a round that resumes must select what it selected before its first steps
-            values = mapper.map(partial(estimate_round_log_ratios, self.policy, seed=self._seed, round=round), samples)
+            values = mapper.map(estimate, samples)
         log_ratios = {sample.id: value for sample, value in zip(samples, values, strict=True)}
 
         def add_log_ratio(scored: ScoredSample) -> ScoredSample:
@@ -263,9 +259,9 @@ class Learner:
         batches = RoundBatches(examples, size, seed=self._seed, round=round, by_prompt=self.policy.shares_prompts)
         phase = phase or Phase(sampled_round=round)
         schedule = Schedule(
-            config=self._config,
+            config=self._config.training,
             round=round,
-            num_rounds=self._num_rounds,
+            num_rounds=self._config.rounds,
             phase=phase,
             num_updates=self.weights.num_updates,
         )
@@ -281,7 +277,7 @@ class Learner:
                 for name, value in ({"skipped_steps": 1.0} if num_skips else metrics | {"steps": 1.0}).items():
                     self._totals[name] = self._totals.get(name, 0.0) + value
                 if num_skips >= MAX_CONSECUTIVE_SKIPS:
-                    smaller_steps = format_settings(scale_step_size(self._config, self.policy.modality))
+                    smaller_steps = format_settings(scale_step_size(self._config.training, self.policy.modality))
                     raise TrainingError(
                         f"round {round}, step {index}: the gradient was not finite {MAX_CONSECUTIVE_SKIPS} times in a "
                         f"row; set {smaller_steps}, or train in bf16 or fp32. The last checkpoint is intact"
@@ -298,7 +294,8 @@ class Learner:
 
     def compute_round_size(self, num_examples: int) -> RoundSize:
         """Divide this many examples into the optimizer steps of a round."""
-        return compute_round_size(self._config, num_examples, get_min_steps(self.algorithm, self.policy.modality))
+        min_steps = get_min_steps(self.algorithm, self.policy.modality)
+        return compute_round_size(self._config.training, num_examples, min_steps)
 
     def use_ema(self) -> AbstractContextManager[None]:
         """Return a context manager in which the policy has the weights to sample with: any `training.ema_decay`."""
@@ -406,8 +403,8 @@ class Learner:
         """Return what the meaning of a state depends on, beyond the names and shapes of its tensors."""
         return {
             "base model": self.policy.fingerprint(),
-            "adapter.rank": str(self._adapter.rank),
-            "adapter.alpha": str(self._adapter.alpha),
-            "adapter.rank_stabilized": str(self._adapter.rank_stabilized),
-            "training.optimizer": str(self._config.optimizer),
+            "adapter.rank": str(self._config.adapter.rank),
+            "adapter.alpha": str(self._config.adapter.alpha),
+            "adapter.rank_stabilized": str(self._config.adapter.rank_stabilized),
+            "training.optimizer": str(self._config.training.optimizer),
         }

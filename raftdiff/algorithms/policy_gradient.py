@@ -156,11 +156,7 @@ class PolicyGradient(Algorithm):
         Samples with zero advantage are skipped, because they have no policy gradient.
         """
         advantages = group_relative_advantages(groups, std_scope=self.std, eps=self.std_floor)
-        samples = []
-        for group in groups:
-            for scored in group.scored:
-                if advantages.get(scored.sample.id, 0.0) != 0:
-                    samples.append(scored.sample)
+        samples = [scored.sample for group in groups for scored in group.scored if advantages.get(scored.sample.id)]
         num_skipped = len(advantages) - len(samples)
         if num_skipped:
             logger.info("round %d: skipping %d of %d samples with zero advantage", round, num_skipped, len(advantages))
@@ -227,10 +223,7 @@ class PolicyGradient(Algorithm):
             log_prob_BT, kl_BT = policy.log_prob_and_kl(batch.samples, batch.steps)
         else:
             log_prob_BT = policy.log_prob(batch.samples, batch.steps)
-        old_log_prob_BT, mask_BT = batch.sampled_log_prob()
-        if batch.updates == 0:
-            check_ratio(log_prob_BT, old_log_prob_BT, mask_BT, policy.log_prob_rounding)
-            old_log_prob_BT = log_prob_BT.detach()  # the ratio is 1; any difference is rounding
+        old_log_prob_BT, mask_BT = get_old_log_prob(policy, batch, log_prob_BT)
 
         advantage_BT = batch.weight_B[:, None]
         loss_B, metrics = ppo_clip_loss(log_prob_BT, old_log_prob_BT, advantage_BT, mask_BT, clip=self._get_clip(batch))
@@ -247,9 +240,8 @@ class PolicyGradient(Algorithm):
     ) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
         """Compute the loss of Flow-DPPO."""
         log_prob_BT, step_kl_BT = policy.log_prob_and_step_kl(batch.samples, batch.steps)
-        old_log_prob_BT, mask_BT = batch.sampled_log_prob()
+        old_log_prob_BT, mask_BT = get_old_log_prob(policy, batch, log_prob_BT)
         if batch.updates == 0:
-            check_ratio(log_prob_BT, old_log_prob_BT, mask_BT, policy.log_prob_rounding)
             largest_kl = float(step_kl_BT.detach().max())
             if largest_kl > MAX_STEP_KL:
                 message = (
@@ -258,8 +250,7 @@ class PolicyGradient(Algorithm):
                 )
                 check = Check(name="the sampling noise repeats", outcome="failed", value=largest_kl, message=message)
                 report_check(check, TrainingError)
-            old_log_prob_BT = log_prob_BT.detach()  # the ratio is 1 and the step KL 0; any difference is rounding
-            step_kl_BT = torch.zeros_like(step_kl_BT)
+            step_kl_BT = torch.zeros_like(step_kl_BT)  # the rest is rounding
 
         advantage_BT = batch.weight_B[:, None]
         clip = self._get_clip(batch)
@@ -310,15 +301,7 @@ def estimate_rounding(deviations: Sequence[torch.Tensor], limit: float) -> float
 
 
 def check_clip(clip: float, rounding: float) -> None:
-    """Check that the clip range covers the rounding error. Otherwise clipping would drop gradients at random.
-
-    Args:
-        clip: the configured clip range.
-        rounding: the result of `estimate_rounding`.
-
-    Raises:
-        ConfigError: the rounding error is larger.
-    """
+    """Raise ConfigError if the result of `estimate_rounding` exceeds the configured clip range."""
     if rounding > clip:
         raise ConfigError(
             f"algorithm.options.clip is {clip:g}, but 10% of the ratios have a rounding error of {rounding:.1e} or "
@@ -335,6 +318,17 @@ def find_off_policy_settings(config: RunConfig) -> list[str]:
     if config.adapter.dropout > 0:
         problems.append("adapter.dropout must be 0: it would change the probability ratios")
     return problems
+
+
+def get_old_log_prob(
+    policy: ImagePolicy | TextPolicy, batch: Batch, log_prob_BT: torch.Tensor
+) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return `Batch.sampled_log_prob`, or before the first update the policy's own, once `check_ratio` has passed."""
+    old_log_prob_BT, mask_BT = batch.sampled_log_prob()
+    if batch.updates:
+        return old_log_prob_BT, mask_BT
+    check_ratio(log_prob_BT, old_log_prob_BT, mask_BT, policy.log_prob_rounding)
+    return log_prob_BT.detach(), mask_BT  # the ratio is 1; any difference is rounding
 
 
 def check_ratio(

@@ -48,9 +48,9 @@ from raftdiff.runtime.devices.memory import to_device
 
 from .policy_gradient import (
     check_clip,
-    check_ratio,
     estimate_rounding,
     find_off_policy_settings,
+    get_old_log_prob,
     measure_ratio_deviation,
 )
 
@@ -167,10 +167,7 @@ class Ppo(Algorithm):
             TrainingError: ratios differ from 1 before the first update, so another model generated the texts.
         """
         log_prob_BT, value_BT = policy.log_prob_and_value(batch.samples)
-        old_log_prob_BT, mask_BT = batch.sampled_log_prob()
-        if batch.updates == 0:
-            check_ratio(log_prob_BT, old_log_prob_BT, mask_BT, policy.log_prob_rounding)
-            old_log_prob_BT = log_prob_BT.detach()  # the ratio is 1; any difference is rounding
+        old_log_prob_BT, mask_BT = get_old_log_prob(policy, batch, log_prob_BT)
 
         def pad(rows: Iterable[torch.Tensor]) -> torch.Tensor:
             padded_BT, _ = pad_rows(list(rows))

@@ -9,6 +9,16 @@ from pathlib import Path
 
 
 @dataclass(frozen=True)
+class _RunPath:
+    """An attribute of `RunPaths` that reads as a path inside its folder."""
+
+    relative_path: str
+
+    def __get__(self, paths: RunPaths | None, owner: type) -> Path:
+        return Path(self.relative_path) if paths is None else paths.folder / self.relative_path
+
+
+@dataclass(frozen=True)
 class RunPaths:
     """The files and folders of a run, none of which need exist. docs/internals.md#a-run-folder shows their content.
 
@@ -35,172 +45,78 @@ class RunPaths:
 
     # -- files ----------------------------------------------------------------------------------------------------
 
-    @property
-    def config(self) -> Path:
-        """The format number of the folder, and every setting with the value that the run uses."""
-        return self.folder / "config.yaml"
-
-    @property
-    def given_config(self) -> Path:
-        """The settings that the run was started with, without those that it chose itself."""
-        return self.folder / "given.yaml"
-
-    @property
-    def metrics(self) -> Path:
-        """One line for each round. Round 0 is the base model."""
-        return self.folder / "metrics.jsonl"
-
-    @property
-    def result(self) -> Path:
-        """What the result of the run needs besides its metrics, such as the cautions of its verdict."""
-        return self.folder / "result.json"
-
-    @property
-    def report(self) -> Path:
-        """The report, with its images inside."""
-        return self.folder / "report.html"
-
-    @property
-    def preview_image(self) -> Path:
-        """The previews of all rounds, as one picture. It is written with the report."""
-        return self.folder / "previews.png"
-
-    @property
-    def blind_test(self) -> Path:
-        """The result of the blind votes on the exported LoRA, which the app writes."""
-        return self.folder / "blind_test.json"
+    config = _RunPath("config.yaml")
+    """The format number of the folder, and every setting with the value that the run uses."""
+    given_config = _RunPath("given.yaml")
+    """The settings that the run was started with, without those that it chose itself."""
+    metrics = _RunPath("metrics.jsonl")
+    """One line for each round. Round 0 is the base model."""
+    result = _RunPath("result.json")
+    """What the result of the run needs besides its metrics, such as the cautions of its verdict."""
+    report = _RunPath("report.html")
+    """The report, with its images inside."""
+    preview_image = _RunPath("previews.png")
+    """The previews of all rounds, as one picture. It is written with the report."""
+    blind_test = _RunPath("blind_test.json")
+    """The result of the blind votes on the exported LoRA, which the app writes."""
+    fingerprints = _RunPath("fingerprints.json")
+    """Hashes of the prompts and models that the run started with."""
+    working_directory = _RunPath("working_directory.txt")
+    """The path of the directory that the run started in, from which its relative paths lead."""
+    user_objects = _RunPath("user_objects")
+    """A note that exists if the model or a reward was a Python object, which no command can load."""
+    upload_record = _RunPath("copied.json")
+    """The URI of the remote copy, and the state of each file when it was uploaded."""
+    lock = _RunPath("lock")
+    """The file that a process locks while it writes to the folder."""
 
     @property
     def comfyui_lora(self) -> Path:
         """The exported LoRA in kohya format. It is not in `lora`, where diffusers expects a single file."""
         return self.folder / f"{self.folder.name}.safetensors"
 
-    @property
-    def fingerprints(self) -> Path:
-        """Hashes of the prompts and models that the run started with."""
-        return self.folder / "fingerprints.json"
-
-    @property
-    def working_directory(self) -> Path:
-        """The path of the directory that the run started in, from which its relative paths lead."""
-        return self.folder / "working_directory.txt"
-
-    @property
-    def user_objects(self) -> Path:
-        """A note that exists if the model or a reward was a Python object, which no command can load."""
-        return self.folder / "user_objects"
-
-    @property
-    def upload_record(self) -> Path:
-        """The URI of the remote copy, and the state of each file when it was uploaded."""
-        return self.folder / "copied.json"
-
-    @property
-    def lock(self) -> Path:
-        """The file that a process locks while it writes to the folder."""
-        return self.folder / "lock"
-
     # -- folders --------------------------------------------------------------------------------------------------
 
-    @property
-    def lora(self) -> Path:
-        """The exported adapter and its model card."""
-        return self.folder / "lora"
-
-    @property
-    def initial_lora(self) -> Path:
-        """A copy of `adapter.init_from`."""
-        return self.folder / "initial_lora"
-
-    @property
-    def reward(self) -> Path:
-        """The preference model that the run has fitted to its votes."""
-        return self.folder / "reward"
-
-    @property
-    def rounds(self) -> Path:
-        """The LoRA of each round, which outlasts its checkpoint."""
-        return self.folder / "rounds"
-
-    @property
-    def checkpoints(self) -> Path:
-        """The training state of recent rounds."""
-        return self.folder / "checkpoints"
-
-    @property
-    def scheduler(self) -> Path:
-        """The scheduler of a pipeline that the user has loaded."""
-        return self.folder / "scheduler"
-
-    @property
-    def tensorboard(self) -> Path:
-        """The curves of the default tracker."""
-        return self.folder / "tensorboard"
-
-    @property
-    def samples(self) -> Path:
-        """The samples of each round."""
-        return self.folder / "samples"
-
-    @property
-    def scores(self) -> Path:
-        """Their raw rewards."""
-        return self.folder / "scores"
-
-    @property
-    def selections(self) -> Path:
-        """The training examples of each round."""
-        return self.folder / "selections"
-
-    @property
-    def input_images(self) -> Path:
-        """The input images of the prompts, each named by its SHA-256."""
-        return self.folder / "input_images"
-
-    @property
-    def evaluation(self) -> Path:
-        """The stores of held-out samples."""
-        return self.folder / "evaluation"
-
-    @property
-    def final(self) -> Path:
-        """The results of the final evaluation, and a subfolder with the stores of each of its parts."""
-        return self.folder / "final"
-
-    @property
-    def saved_evaluations(self) -> Path:
-        """A numbered subfolder for each `raftdiff evaluate`, with its report and its results."""
-        return self.folder / "evaluations"
-
-    @property
-    def nearest_examples(self) -> Path:
-        """The nearest example image of each evaluation sample."""
-        return self.folder / "nearest_examples"
-
-    @property
-    def feedback(self) -> Path:
-        """The labels of AI judges."""
-        return self.folder / "feedback"
-
-    @property
-    def preference_models(self) -> Path:
-        """The models that were trained on these labels."""
-        return self.folder / "preference"
-
-    @property
-    def baseline(self) -> Path:
-        """The store of the base model's samples that rewards with example images subtract."""
-        return self.evaluation / "baseline"
-
-    @property
-    def without_trigger(self) -> Path:
-        """The store of the samples of held-out prompts without their trigger."""
-        return self.evaluation / "without-trigger"
-
-    @property
-    def previews(self) -> Path:
-        """The store of the previews of rounds that were not evaluated."""
-        return self.evaluation / "previews"
+    lora = _RunPath("lora")
+    """The exported adapter and its model card."""
+    initial_lora = _RunPath("initial_lora")
+    """A copy of `adapter.init_from`."""
+    reward = _RunPath("reward")
+    """The preference model that the run has fitted to its votes."""
+    rounds = _RunPath("rounds")
+    """The LoRA of each round, which outlasts its checkpoint."""
+    checkpoints = _RunPath("checkpoints")
+    """The training state of recent rounds."""
+    scheduler = _RunPath("scheduler")
+    """The scheduler of a pipeline that the user has loaded."""
+    tensorboard = _RunPath("tensorboard")
+    """The curves of the default tracker."""
+    samples = _RunPath("samples")
+    """The samples of each round."""
+    scores = _RunPath("scores")
+    """Their raw rewards."""
+    selections = _RunPath("selections")
+    """The training examples of each round."""
+    input_images = _RunPath("input_images")
+    """The input images of the prompts, each named by its SHA-256."""
+    evaluation = _RunPath("evaluation")
+    """The stores of held-out samples."""
+    final = _RunPath("final")
+    """The results of the final evaluation, and a subfolder with the stores of each of its parts."""
+    saved_evaluations = _RunPath("evaluations")
+    """A numbered subfolder for each `raftdiff evaluate`, with its report and its results."""
+    nearest_examples = _RunPath("nearest_examples")
+    """The nearest example image of each evaluation sample."""
+    feedback = _RunPath("feedback")
+    """The labels of AI judges."""
+    preference_models = _RunPath("preference")
+    """The models that were trained on these labels."""
+    baseline = _RunPath("evaluation/baseline")
+    """The store of the base model's samples that rewards with example images subtract."""
+    without_trigger = _RunPath("evaluation/without-trigger")
+    """The store of the samples of held-out prompts without their trigger."""
+    previews = _RunPath("evaluation/previews")
+    """The store of the previews of rounds that were not evaluated."""
 
     def earlier_evaluations(self, run_format: int) -> Path:
         """Return the folder of the evaluations that the migration to a format has replaced."""

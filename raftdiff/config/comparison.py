@@ -64,27 +64,19 @@ class CompareConfig(BaseConfig):
         Raises:
             ConfigError: a setting is unknown or invalid.
         """
-        configs: list[tuple[str, RunConfig]] = []
-        shared = self._merge_shared_settings()
-        for method in self.methods:
-            configs += [(method, config) for config in self._build_method_runs(method, shared)]
-        return configs
-
-    def _merge_shared_settings(self) -> dict[str, object]:
         defaults = load_preset(self.preset).model_dump(mode="json") if self.preset else {}
         if self.budget:
             defaults["rounds"] = MAX_ROUNDS
-        return merge_settings(defaults, LAST_ROUND_EVALUATION, self.base)
+        shared = merge_settings(defaults, LAST_ROUND_EVALUATION, self.base)
 
-    def _build_method_runs(self, method: str, shared: Mapping[str, object]) -> list[RunConfig]:
-        """Build the configuration of a method for each of its seeds."""
-        where = f"compare, method {method}"
-        overrides = dict(self.methods[method])
-        options = validate_settings(_MethodOptions, {"seeds": overrides.pop("seeds", None)}, where=where)
         configs = []
-        for seed in self.seeds[: options.seeds]:
-            fixed = {"name": f"{method}-{seed}", "output": str(self.folder), "budget": self.budget, "seed": seed}
-            configs.append(parse_config(merge_settings(shared, overrides, fixed), where=where))
+        for method, settings in self.methods.items():
+            where = f"compare, method {method}"
+            overrides = dict(settings)
+            options = validate_settings(_MethodOptions, {"seeds": overrides.pop("seeds", None)}, where=where)
+            for seed in self.seeds[: options.seeds]:
+                fixed = {"name": f"{method}-{seed}", "output": str(self.folder), "budget": self.budget, "seed": seed}
+                configs.append((method, parse_config(merge_settings(shared, overrides, fixed), where=where)))
         return configs
 
 

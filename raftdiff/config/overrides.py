@@ -267,22 +267,21 @@ def read_rewards(args: Namespace) -> list[RewardConfig]:
     Raises:
         ConfigError: a reward is repeated, or an option is malformed or for another reward.
     """
-    rewards: dict[str, RewardConfig] = {}
+    rewards: dict[str, dict[str, Any]] = {}
     for entry in args.reward:
         label, name = match.groups() if (match := re.fullmatch(r"([\w-]+)=(.+)", entry)) else (None, entry)
         if (label or name) in rewards:
             raise ConfigError(
                 f"--reward {label or name} is given more than once; label each, as in --reward LABEL={name}"
             )
-        rewards[label or name] = RewardConfig(name=name, label=label)
-    options: dict[str, dict] = {key: {} for key in rewards}
+        rewards[label or name] = {"name": name, "label": label, "options": {}}
     for entry in args.option:
         key, equals, value = entry.partition("=")
         reward, dot, name = key.rpartition(".")  # `hpsv2.1` has a dot
-        if not equals or not dot or reward not in options:
+        if not equals or not dot or reward not in rewards:
             raise ConfigError(f"--option {entry!r}: write REWARD.NAME=VALUE for one of the given rewards")
-        options[reward][name] = parse_yaml(value, where=f"--option {key}")
-    return [RewardConfig(name=reward.name, label=reward.label, options=options[key]) for key, reward in rewards.items()]
+        rewards[reward]["options"][name] = parse_yaml(value, where=f"--option {key}")
+    return [RewardConfig(**settings) for settings in rewards.values()]
 
 
 def read_run_config(folder: Path) -> RunConfig:

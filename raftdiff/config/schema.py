@@ -376,13 +376,18 @@ class AlgorithmConfig(ShorthandConfig):
         return (self.teacher or "").startswith(("http://", "https://"))
 
 
-class ImageSize(BaseConfig):
-    """One of several image sizes (`sampling.sizes`)."""
+class FullSize(BaseConfig):
+    """The size of a model's own images (`evaluation.full_size`)."""
 
     height: PositiveInt
     """Height of the images in pixels."""
     width: PositiveInt
     """Width of the images in pixels."""
+
+
+class ImageSize(FullSize):
+    """One of several image sizes (`sampling.sizes`)."""
+
     weight: PositiveFloat = 1.0
     """Fraction of the prompts that get this size, relative to the weights of the others."""
 
@@ -516,15 +521,6 @@ class TrainingConfig(BaseConfig):
     def max_batch_size(self) -> int:
         """The most samples that an optimizer step may have."""
         return self.batch_size or 8
-
-
-class FullSize(BaseConfig):
-    """The size of a model's own images (`evaluation.full_size`)."""
-
-    height: PositiveInt
-    """Height of the images in pixels."""
-    width: PositiveInt
-    """Width of the images in pixels."""
 
 
 class EvaluationConfig(BaseConfig):

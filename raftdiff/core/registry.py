@@ -48,9 +48,7 @@ def validate_options(
     parameters = inspect.signature(plugin).parameters
     takes_kwargs = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
     for name in options:
-        if name in parameters:
-            continue
-        if not takes_kwargs:
+        if name not in parameters and not takes_kwargs:
             available = ", ".join(parameters) or "none"
             raise ConfigError(f"{where} has no option {name!r}{suggest_name(name, parameters)} (it has {available})")
     for name, parameter in parameters.items():

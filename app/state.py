@@ -22,8 +22,8 @@ from raftdiff.pipelines.diffusion.label_pipelines import is_unconditional
 from raftdiff.pipelines.diffusion.loading import get_pipeline_class
 from raftdiff.pipelines.lora.files import find_lora_file, name_lora
 from raftdiff.planning.planner import quantize_if_needed
-from raftdiff.workflows.runs import find_enclosing_run, identify_lora
-from raftdiff.workflows.saved_run import SavedRun, open_run
+from raftdiff.workflows.runs import find_enclosing_run
+from raftdiff.workflows.saved_run import SavedRun, find_saved_run, open_run
 
 from .device import BUILD_LOCK
 from .models import BASE, ImageSettings, LoraFile
@@ -196,7 +196,7 @@ def _choose_model(path: str | None, runs: Sequence[RunFolder]) -> ModelConfig:
 def _find_lora(path: Path, round: int | None) -> tuple[LoraFile, RunFolder | None]:
     """Find the LoRA at a path from the command line, and the run that trained it if that is known."""
     if round is not None:
-        identify_lora(path, round)  # rejects the LoRA of another round
+        find_saved_run(path, round)  # rejects the LoRA of another round
         folder = find_enclosing_run(path)
         run = RunFolder(folder, folder.resolve().name)
         name, lora = run.find_round_lora(round)

@@ -11,26 +11,34 @@ from pathlib import Path
 from typing import Any
 
 from raftdiff.config.overrides import is_single_file_name
+from raftdiff.config.paths import expand_path
 from raftdiff.config.run_commands import format_resume
 from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RunConfig
 from raftdiff.core.commands import format_command
-from raftdiff.core.errors import ConfigError, ResumeError, WeightsError
+from raftdiff.core.errors import ConfigError, DataError, ResumeError, WeightsError
+from raftdiff.core.layout import RunPaths
 from raftdiff.storage.manifests import check_manifest, read_meta
 from raftdiff.storage.metrics import read_finished_reports
 from raftdiff.storage.run_status import is_finished
 from raftdiff.verdict.verdict import compute_run_verdict
 
-from .runs import NamedLora, RunLike, find_enclosing_run, identify_lora, resolve_run_config
+from .runs import RunLike, find_enclosing_run, names_exported_lora, names_whole_run, resolve_run_config
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)
-class SavedRun(NamedLora):
+class SavedRun:
     """A run that `open_run` has opened. Get its model from `load_model`, configure it, and `verify` it."""
 
     config: RunConfig
     """The settings that rebuild its model, steps, guidance, size and rewards."""
+    round: int | None = None
+    """The round whose saved LoRA is meant. None is the one that the run exports."""
+    path: Path | None = None
+    """The file or folder of the LoRA, if the caller has named that and not the run."""
+    is_other_file: bool = False
+    """Whether that only lies in the run folder, like an export at another strength or the LoRA that started the run."""
     pipeline: Any = None
     """The caller's loaded model, if any."""
     is_other_model: bool = False
@@ -45,7 +53,9 @@ class SavedRun(NamedLora):
         reports = read_finished_reports(self.config.folder)
         last_round = reports[-1].round
         if not last_round:
-            raise ResumeError(f"{self.config.folder} has no finished round; `{self._resume_command}` continues it")
+            raise ResumeError(
+                f"{self.config.folder} has no finished round; `{format_resume(self.config)}` continues it"
+            )
         if self.round is None:
             return compute_run_verdict(self.config, reports).round
         if not 1 <= self.round <= last_round:
@@ -81,10 +91,10 @@ class SavedRun(NamedLora):
             check_manifest(lora)
         except OSError as error:
             raise WeightsError(
-                f"{lora} has no finished LoRA: {error}; `{self._resume_command}` writes it, or choose a --round"
+                f"{lora} has no finished LoRA: {error}; `{format_resume(self.config)}` writes it, or choose a --round"
             ) from error
         if self.round is None and not is_finished(self.config.folder):
-            logger.warning("%s is from before the latest rounds; `%s` updates it", lora, self._resume_command)
+            logger.warning("%s is from before the latest rounds; `%s` updates it", lora, format_resume(self.config))
         return lora
 
     def _names_scaled_round(self) -> bool:
@@ -94,10 +104,6 @@ class SavedRun(NamedLora):
         except OSError:
             return False
         return self.path is None and "strength" in meta and meta["round"] == self.round
-
-    @property
-    def _resume_command(self) -> str:
-        return format_resume(self.config)
 
     def load_model(self, model: ModelConfig, device: str = "cpu") -> Any:
         """Return the caller's pipeline, or else load the model, with the run's chat template. See `load_model`."""
@@ -137,10 +143,29 @@ def describe_base_strength(lora: Path) -> str:
 
 
 def find_saved_run(run: RunLike, round: int | None = None) -> SavedRun:
-    """Find a run and the LoRA that is meant, for a caller that loads no model. See `open_run` for the arguments."""
-    lora = identify_lora(run, round)
-    config = resolve_run_config(run if isinstance(run, RunConfig) else find_enclosing_run(run))
-    return SavedRun(config=config, round=lora.round, path=lora.path, is_other_file=lora.is_other_file)
+    """Find a run and the LoRA that is meant, for a caller that loads no model. See `open_run` for the arguments.
+
+    Raises:
+        DataError: the path belongs to no run, or there is no such file in it.
+        ConfigError: the path names a LoRA that is not that of `round`.
+    """
+    if isinstance(run, RunConfig):
+        return SavedRun(config=resolve_run_config(run), round=round)
+    path = expand_path(run)
+    folder = find_enclosing_run(path)
+    saved = SavedRun(config=resolve_run_config(folder), round=round)
+    if names_whole_run(path, folder):
+        return saved
+    if names_exported_lora(path, folder):
+        return replace(saved, path=path) if round is None else saved
+    if not path.exists():
+        raise DataError(f"{path}: there is no such file or folder")
+    paths = RunPaths(folder)
+    rounds = {paths.round_lora(each): each for each in paths.list_saved_rounds()}
+    saved_round = rounds.get(path, rounds.get(path.parent))
+    if round not in (None, saved_round):
+        raise ConfigError(f"{path} is not the LoRA of round {round}: remove the round, or give {folder}")
+    return replace(saved, round=saved_round, path=path, is_other_file=saved_round is None)
 
 
 @contextmanager
@@ -177,7 +202,7 @@ def open_run(
         settings |= base.model_dump(include=set(WEIGHT_SETTINGS)) | {"quantization": None, "device": "auto"}
     else:
         _check_loadable(config)
-        if (config.paths.scheduler).is_dir():
+        if config.paths.scheduler.is_dir():
             settings["scheduler"] = str(config.paths.scheduler)
     config = config.model_copy(update={"model": ModelConfig.model_validate(settings)})
 

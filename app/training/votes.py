@@ -27,7 +27,7 @@ from raftdiff.reward_models.preferences.reward import VOTE_ENCODER, load_vote_en
 from raftdiff.reward_models.preferences.votes import MIN_VOTES
 from raftdiff.storage.files import write_file
 from raftdiff.storage.manifests import read_meta
-from raftdiff.workflows.blind_votes import record_blind_test
+from raftdiff.workflows.report import record_blind_test
 from raftdiff.workflows.runs import find_enclosing_run, resolve_run_config
 
 from .queue import TrainingQueue

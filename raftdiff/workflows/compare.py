@@ -148,16 +148,9 @@ def _share_reward_scale(runs: Sequence[tuple[str, RunConfig]], *, allow_code: bo
 
 def _check_same_held_out(configs: Sequence[RunConfig]) -> None:
     """Raise ConfigError if some runs hold out prompts by default, while those that train only on data do not."""
-    data_only = []
-    sampling = []
-    for config in configs:
-        if config.evaluation.prompts or not config.evaluation.hold_out:
-            continue
-        if build_algorithm(config).trains_on == "data":
-            data_only.append(config)
-        else:
-            sampling.append(config)
-    if not data_only or not sampling:
+    by_default = [config for config in configs if config.evaluation.hold_out and not config.evaluation.prompts]
+    sampling = [config for config in by_default if build_algorithm(config).trains_on != "data"]
+    if not sampling or len(sampling) == len(by_default):
         return
     training, held_out = build_prompts(sampling[-1])
     if training != held_out:

@@ -19,6 +19,7 @@ from raftdiff.core.layout import RunPaths
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Evaluation, Modality
 from raftdiff.data.prompts import PromptSource, serialize_source
+from raftdiff.pipelines.lora.files import find_lora_file
 from raftdiff.reporting.base_report import BaseEvaluation, write_base_report
 from raftdiff.reporting.strengths import MixComparison, StrengthComparison
 from raftdiff.runtime.devices.batches import explain_out_of_memory
@@ -284,8 +285,6 @@ def _choose_run_report(config: RunConfig, output: Path | None, *, is_sweep: bool
 
 
 def _require_run(lora: object) -> RunLike:
-    from raftdiff.pipelines.lora.files import find_lora_file
-
     if not isinstance(lora, RunLike):
         raise ConfigError("a loaded model has no rewards of its own: pass reward=... and prompts=...")
     if isinstance(lora, RunConfig) or is_run(lora):

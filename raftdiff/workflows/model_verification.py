@@ -10,6 +10,11 @@ from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import truncate
 from raftdiff.core.types import Sample
 from raftdiff.loop.folder.fingerprints import find_changed_components
+from raftdiff.pipelines.diffusion.sampler import DiffusionSampler, build_call_kwargs
+from raftdiff.pipelines.lora.hashing import hash_base_weights
+from raftdiff.pipelines.pipeline_utils import get_denoiser, get_device
+from raftdiff.pipelines.policy import hash_components
+from raftdiff.pipelines.quantization import get_quantized_format
 from raftdiff.runtime.devices.precision import DTYPES
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.sample_shards import read_tensors
@@ -42,8 +47,6 @@ def find_model_mismatch(config: RunConfig, pipeline: Any) -> str | None:
     if stored is None:
         return problem if changed else None
 
-    from raftdiff.pipelines.pipeline_utils import get_denoiser
-
     is_fp32 = config.model.dtype == "fp32" and get_denoiser(pipeline).dtype == torch.float32
     limit = MAX_LEVELS_IN_FP32 if is_fp32 and not config.model.quantization else MAX_LEVELS_IN_16_BITS
     if changed:
@@ -58,18 +61,11 @@ def find_model_mismatch(config: RunConfig, pipeline: Any) -> str | None:
 
 
 def _has_trained_quantization(config: RunConfig, pipeline: Any) -> bool:
-    from raftdiff.pipelines.pipeline_utils import get_denoiser
-    from raftdiff.pipelines.quantization import get_quantized_format
-
     return not config.model.quantization or get_quantized_format(get_denoiser(pipeline)) is not None
 
 
 def _compute_fingerprints(config: RunConfig, pipeline: Any) -> tuple[str | None, dict[str, str]]:
     """Hash the denoiser and the other components, but no weights that are in another format than in training."""
-    from raftdiff.pipelines.lora.hashing import hash_base_weights
-    from raftdiff.pipelines.pipeline_utils import get_denoiser
-    from raftdiff.pipelines.policy import hash_components
-
     denoiser = get_denoiser(pipeline)
     trained_dtype = DTYPES.get(config.model.dtype)
     rounding = trained_dtype if denoiser.dtype == torch.float32 else None
@@ -81,8 +77,6 @@ def _compute_fingerprints(config: RunConfig, pipeline: Any) -> tuple[str | None,
 
 def _can_reproduce(config: RunConfig, pipeline: Any) -> bool:
     """Return whether the model should give the stored images of round 0, and in a moment."""
-    from raftdiff.pipelines.pipeline_utils import get_denoiser, get_device
-
     adapter = config.adapter
     starts_from_lora = adapter.init_from is not None and adapter.reference == "start"
     if config.model.modality != "image" or starts_from_lora or not _has_trained_quantization(config, pipeline):
@@ -103,8 +97,6 @@ def _read_base_sample(config: RunConfig) -> tuple[Sample, float] | None:
 
 def _generate_again(config: RunConfig, pipeline: Any, sample: Sample, guidance_scale: float) -> torch.Tensor:
     """Generate the image of a stored sample with the run's settings, uint8 [..., 3, H, W]."""
-    from raftdiff.pipelines.diffusion.sampler import DiffusionSampler, build_call_kwargs
-
     sampler = DiffusionSampler(
         pipeline,
         num_inference_steps=config.sampling.num_inference_steps,

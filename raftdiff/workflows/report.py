@@ -5,11 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 
 from raftdiff.core.layout import RunPaths
+from raftdiff.core.types import BlindTest
 from raftdiff.loop.folder.migration import read_lora_meta
 from raftdiff.loop.folder.report import write_run_report
 from raftdiff.reporting.model_card import MODEL_CARD_FILE, PREVIEW_FILE, format_model_card
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.run_record import read_run_record
+from raftdiff.storage.blind_votes import read_blind_test, write_blind_test
 from raftdiff.storage.lock import RunLock, is_locked
 from raftdiff.storage.manifests import replace_published_file
 from raftdiff.storage.metrics import read_finished_reports
@@ -69,3 +71,19 @@ def update_report(paths: RunPaths, *, with_card: bool = False) -> None:
         if result.verdict.round == meta["round"]:
             card = format_model_card(result, has_preview=(paths.lora / PREVIEW_FILE).exists(), meta=meta)
             replace_published_file(paths.lora, MODEL_CARD_FILE, card.encode())
+
+
+def record_blind_test(paths: RunPaths, test: BlindTest | None) -> None:
+    """Store or withdraw a blind test. The report and the model card take seconds, so only a new outcome writes them.
+
+    Raises:
+        RaftdiffError: the run cannot be read or written.
+        OSError: the manifest of its LoRA cannot be read.
+    """
+    previous = read_blind_test(paths)
+    if test == previous:
+        return
+    write_blind_test(paths, test)
+    if test and previous and (test.round, test.outcome) == (previous.round, previous.outcome):
+        return
+    update_report(paths, with_card=True)

@@ -128,7 +128,7 @@ class SavedRun:
 
     def find_mismatch(self, pipeline: Any) -> str | None:
         """Return the result of `find_model_mismatch`, or None if the caller asked for another model."""
-        from .model_verification import find_model_mismatch
+        from .model_verification import find_model_mismatch  # which imports diffusers
 
         return None if self.is_other_model else find_model_mismatch(self.config, pipeline)
 

@@ -21,7 +21,7 @@ from raftdiff.app.training.queue import TrainingQueue
 from raftdiff.config.loading import dump_saved_config
 from raftdiff.core.types import BlindTest
 from raftdiff.data.prompts import load_prompts
-from raftdiff.workflows.blind_votes import record_blind_test
+from raftdiff.workflows.report import record_blind_test
 from support.browser import (
     NARROW,
     choose,

@@ -30,8 +30,8 @@ from raftdiff.reporting.result import Result
 from raftdiff.reporting.sidecars import SIGNATURE
 from raftdiff.storage.sample_shards import read_tensors
 from raftdiff.storage.samples import open_evaluation_store
-from raftdiff.workflows.blind_votes import record_blind_test
 from raftdiff.workflows.export import convert_for_comfyui
+from raftdiff.workflows.report import record_blind_test
 from support.cli import run_cli
 from support.tiny_runs import ADAPTER_FILE, RecordingDisplay, make_tiny_config, make_tiny_pipeline
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from argparse import Namespace
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
 from raftdiff.assembly.prompt_columns import describe_unused_settings, list_other_columns
@@ -13,6 +13,7 @@ from raftdiff.config.loading import validate_settings
 from raftdiff.config.schema import DataConfig
 from raftdiff.config.yaml_io import parse_yaml
 from raftdiff.core.errors import truncate
+from raftdiff.core.types import Prompt
 from raftdiff.data.images import Size, make_aspect_ratio_buckets
 from raftdiff.data.sources import is_remote
 from raftdiff.reporting.pages import render_page
@@ -22,7 +23,6 @@ from raftdiff.workflows.inspect_data import (
     MAX_CROPPED_FRACTION,
     ExampleSummary,
     ImageSummary,
-    PromptSummary,
     SizeSummary,
     TextSummary,
     check_images,
@@ -118,14 +118,14 @@ def _describe_texts(summary: TextSummary, limit: int | None) -> TableRows:
     yield from _describe_prompt_lengths(summary.word_counts)
 
 
-def _describe_prompts(summary: PromptSummary) -> TableRows:
+def _describe_prompts(prompts: Sequence[Prompt]) -> TableRows:
     yield "found", "prompts for prompts.source"
-    yield "distinct prompts", f"{len(summary.prompts):,}"
-    if unused_settings := describe_unused_settings(summary.prompts):
+    yield "distinct prompts", f"{len(prompts):,}"
+    if unused_settings := describe_unused_settings(prompts):
         yield "not used", truncate(unused_settings, 200)
-    if columns := list_other_columns(summary.prompts):
+    if columns := list_other_columns(prompts):
         yield "only for rewards", truncate(", ".join(columns), 200)
-    yield from _describe_prompt_lengths(summary.word_counts)
+    yield from _describe_prompt_lengths([len(prompt.text.split()) for prompt in prompts])
 
 
 def _describe_prompt_lengths(word_counts: Collection[int]) -> TableRows:

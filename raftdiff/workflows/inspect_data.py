@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
 from typing import Literal
@@ -87,25 +87,15 @@ class ImageSummary(ExampleSummary):
     """The number of images that the folder's metadata table does not list; 0 if `data.limit` ended the scan."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class PromptSummary:
-    """A source of prompts, without outputs."""
-
-    prompts: Sequence[Prompt]
-    """The distinct prompts."""
-
-    @property
-    def word_counts(self) -> Collection[int]:
-        """The distinct lengths of the prompts, in words."""
-        return {len(prompt.text.split()) for prompt in self.prompts}
-
-
-def inspect_data(data: DataConfig, buckets: Sequence[Size]) -> ImageSummary | TextSummary | PromptSummary:
+def inspect_data(data: DataConfig, buckets: Sequence[Size]) -> ImageSummary | TextSummary | list[Prompt]:
     """Summarize a dataset of images, texts, preference pairs or prompts. Its first usable row decides which it is.
 
     Args:
         data: the dataset. Only the first `data.limit` examples are read.
         buckets: the heights and widths that images are resized to, in pixels.
+
+    Returns:
+        A summary, or the distinct prompts if the data have no outputs.
 
     Raises:
         DataError: there are no data, or a row is invalid.
@@ -124,7 +114,7 @@ def inspect_data(data: DataConfig, buckets: Sequence[Size]) -> ImageSummary | Te
         schema_name = find_schema(first_row).name
     except DataError:  # not preference pairs
         if not any(_may_be_image(value) for value in values.values()):
-            return PromptSummary(prompts=load_prompts(data.path, limit=data.limit))
+            return load_prompts(data.path, limit=data.limit)
         source = replace(source, pairs=False)
         schema_name = None
     return _inspect_images(data, source, schema_name, buckets)
@@ -139,58 +129,47 @@ def check_images(data: DataConfig, summary: ImageSummary) -> None:
         count_images(data, pairs=summary.pairs)  # raises the error that a run would
 
 
-@dataclass
-class _ImageStatistics:
-    sizes: Counter[tuple[Size, ...]] = field(default_factory=Counter)
-    """Counts the valid examples by the sizes of their images."""
-    files: set[Path] = field(default_factory=set)
-    word_counts: set[int] = field(default_factory=set)
-    invalid: InvalidExamples = field(default_factory=dict)
-    columns: dict[str, None] = field(default_factory=dict)
-
-
-def _scan_images(data: DataConfig, source: DataSource) -> _ImageStatistics:
-    statistics = _ImageStatistics()
-    num_valid = 0
+def _inspect_images(
+    data: DataConfig, source: DataSource, schema_name: str | None, buckets: Sequence[Size]
+) -> ImageSummary:
+    size_counts: Counter[tuple[Size, ...]] = Counter()  # of the valid examples, by the sizes of their images
+    files: set[Path] = set()
+    word_counts: set[int] = set()
+    invalid: InvalidExamples = {}
+    columns: dict[str, None] = {}
+    num_examples = 0
     for row in source.examples():
-        statistics.columns.update(dict.fromkeys(row.values))
+        columns.update(dict.fromkeys(row.values))
         if reason := row.invalid_reason(data.uncaptioned):
-            statistics.invalid.setdefault(reason, []).append(row.where)
+            invalid.setdefault(reason, []).append(row.where)
             continue
         try:
             contents = [(cell.where, cell.read()) for cell in row.outputs]
             sizes = tuple(read_image_size(where, content) for where, content in contents)
         except DataError as error:
-            statistics.invalid.setdefault("corrupt", []).append(str(error))
+            invalid.setdefault("corrupt", []).append(str(error))
             continue
-        statistics.sizes[sizes] += 1
-        statistics.files.update(content for _, content in contents if isinstance(content, Path))
-        statistics.word_counts.add(len(row.caption.split()))
-        num_valid += 1
-        if num_valid == data.limit:
+        size_counts[sizes] += 1
+        files.update(content for _, content in contents if isinstance(content, Path))
+        word_counts.add(len(row.caption.split()))
+        num_examples += 1
+        if num_examples == data.limit:
             break
-    return statistics
 
-
-def _inspect_images(
-    data: DataConfig, source: DataSource, schema_name: str | None, buckets: Sequence[Size]
-) -> ImageSummary:
-    statistics = _scan_images(data, source)
-    num_examples = statistics.sizes.total()
     num_unlisted = 0
     is_fully_scanned = num_examples != data.limit
     if source.table_folder and is_fully_scanned:
-        num_unlisted = count_unlisted_images(source.table_folder, statistics.files)
+        num_unlisted = count_unlisted_images(source.table_folder, files)
     return ImageSummary(
         format=source.description,
         pairs=source.pairs,
         num_examples=num_examples,
-        word_counts=statistics.word_counts,
+        word_counts=word_counts,
         previews=_make_image_previews(data, source, num_examples, buckets),
         preference_schema=schema_name,
-        invalid=statistics.invalid,
-        sizes=_summarize_sizes(statistics.sizes, buckets),
-        unused_columns=list_unused_image_columns(statistics.columns, data),
+        invalid=invalid,
+        sizes=_summarize_sizes(size_counts, buckets),
+        unused_columns=list_unused_image_columns(columns, data),
         skipped_files=source.count_skipped_files(),
         num_unlisted=num_unlisted,
     )
@@ -203,7 +182,7 @@ def _make_image_previews(
     stride = num_examples // MAX_PREVIEWS + 1
     previews = []
     for row in islice(valid_rows, 0, num_examples, stride):
-        with suppress(DataError):  # `_scan_images` has recorded it
+        with suppress(DataError):  # `_inspect_images` has recorded it
             images = [decode_image(cell.where, cell.read()) for cell in row.outputs]
             bucket = find_closest_bucket((images[0].height, images[0].width), buckets)
             thumbnails = [embed_image(_make_thumbnail(image, bucket)) for image in images]

@@ -86,14 +86,6 @@ def add_round(parser: ArgumentParser) -> None:
     parser.add_argument("--round", type=positive_int, help="use the LoRA of this round (default: the exported one)")
 
 
-def add_round_and_strength(parser: ArgumentParser) -> None:
-    """Add the options that choose a run's LoRA and scale it."""
-    add_round(parser)
-    parser.add_argument(
-        "--strength", type=finite_float, default=1.0, help="scale of the LoRA; 0 is the base model (default: 1)"
-    )
-
-
 def add_allow_code(parser: ArgumentParser) -> None:
     """Add `--allow-code`."""
     parser.add_argument("--allow-code", action="store_true", help="allow names like `file.py:function`, which run code")
@@ -163,14 +155,9 @@ def add_demo_options(parser: ArgumentParser) -> None:
     parser.add_argument("--seed", type=seed, default=0, help="random seed of the run (default: 0)")
 
 
-def add_train_options(parser: ArgumentParser) -> None:
-    """Add the options of `raftdiff train`."""
-    add_settings(parser)
-
-
-def add_show_config_options(parser: ArgumentParser) -> None:
-    """Add the options of `raftdiff show-config`."""
-    add_settings(parser)
+add_train_options = add_settings
+add_show_config_options = add_settings
+add_report_options = add_run_folder
 
 
 def add_resume_options(parser: ArgumentParser) -> None:
@@ -214,11 +201,6 @@ def add_evaluate_options(parser: ArgumentParser) -> None:
     group.add_argument("--quantization", choices=["nf4", "int8", "fp8"], help="quantize the model's weights")
     group.add_argument("--no-trigger", action="store_true", help="do not add the LoRA's trigger to the prompts")
     parser.add_argument("--output", type=local_path, help="folder of the report (default: a new one)")
-
-
-def add_report_options(parser: ArgumentParser) -> None:
-    """Add the options of `raftdiff report`."""
-    add_run_folder(parser)
 
 
 def add_plan_options(parser: ArgumentParser) -> None:
@@ -344,7 +326,10 @@ def add_sample_options(parser: ArgumentParser) -> None:
         type=expanduser,
         help="a LoRA or a run folder, such as runs/demo; the run's settings are the defaults of the options below",
     )
-    add_round_and_strength(parser)
+    add_round(parser)
+    parser.add_argument(
+        "--strength", type=finite_float, default=1.0, help="scale of the LoRA; 0 is the base model (default: 1)"
+    )
     parser.add_argument(
         "--quantization",
         choices=["nf4", "int8", "fp8", "none"],

@@ -1,4 +1,4 @@
-"""`raftdiff train`, `resume`, `demo` and `evaluate`."""
+"""`raftdiff train`, `resume`, `demo`, `compare` and `evaluate`."""
 
 from __future__ import annotations
 
@@ -25,8 +25,10 @@ from raftdiff.loop.resume import check_unused
 from raftdiff.loop.rounds import run_rounds
 from raftdiff.planning.build import build
 from raftdiff.reporting.base_report import SCORE_COLUMNS
+from raftdiff.reporting.comparison import build_comparison_table, format_interval_note
 from raftdiff.reporting.display import TerminalDisplay
 from raftdiff.reporting.model_card import MODEL_CARD_FILE
+from raftdiff.reporting.outcomes import Comparison
 from raftdiff.reporting.result import Result
 from raftdiff.reporting.shares import list_share_lines
 from raftdiff.reporting.strengths import Sweep, build_sweep_table
@@ -42,7 +44,6 @@ from raftdiff.workflows.evaluate import LoraEvaluation, evaluate_lora
 from raftdiff.workflows.photo_demo import load_photo_demo
 from raftdiff.workflows.runs import resolve_run_folder
 
-from .compare import print_comparison
 from .options import DEMOS, PHOTO_DEMO
 from .plan import format_run_estimate
 
@@ -107,6 +108,20 @@ def _run_photo_demo(args: Namespace, console: Console) -> None:
             console.print(f"{name}: {sum(base_scores):.0f} of {len(scores)} images before, {sum(scores):.0f} after")
     console.print(str(Result.from_reports(run.config, run.reports).verdict), soft_wrap=True)
     console.print(f"LoRA    {run.config.paths.lora}; its {MODEL_CARD_FILE} shows how to load it", soft_wrap=True)
+
+
+def compare(args: Namespace, console: Console) -> None:
+    """Run or resume the comparison in a YAML file."""
+    comparison = compare_methods(args.file, allow_code=args.allow_code, make_display=partial(TerminalDisplay, console))
+    print_comparison(comparison, console)
+
+
+def print_comparison(comparison: Comparison, console: Console) -> None:
+    """Print the gains and costs of each method, and the path of the report."""
+    console.print()
+    console.print(build_comparison_table(comparison.methods))
+    console.print(format_interval_note(comparison.methods))
+    console.print(f"report  {comparison.report_path}")
 
 
 def _train_and_print(config: RunConfig, console: Console, *, allow_code: bool = False, resume: bool = False) -> None:

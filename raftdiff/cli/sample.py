@@ -19,9 +19,7 @@ from raftdiff.assembly.build import build_sampler, load_model
 from raftdiff.assembly.devices import get_default_device
 from raftdiff.assembly.prompts import add_triggers, load_model_prompts
 from raftdiff.assembly.rewards import build_reward
-from raftdiff.assembly.triggers import (
-    describe_triggers,
-)
+from raftdiff.assembly.triggers import describe_triggers
 from raftdiff.config.loading import parse_config
 from raftdiff.config.overrides import GENERATION_SETTINGS, format_generation_settings, read_rewards
 from raftdiff.config.schema import WEIGHT_SETTINGS, ModelConfig, RunConfig

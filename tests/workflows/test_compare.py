@@ -15,7 +15,7 @@ import yaml
 from PIL import Image
 
 from benchmarks.common import compute_gain
-from raftdiff.cli.compare import print_comparison
+from raftdiff.cli.runs import print_comparison
 from raftdiff.config.comparison import CompareConfig, load_compare_config, merge_settings
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import ConfigError, ResumeError

@@ -166,8 +166,8 @@ class Workspace:
         """Return whether a run trains on the app's GPU, which is the last of the queue, or is about to."""
         if self.device == "cpu":
             return False
-        devices = [run.device for run in self.queue.list_runs().values() if run.state != "ended"]
-        return len(devices) >= len(self.queue.devices) or self.queue.devices[-1] in devices
+        queue = self.queue
+        return len(queue.list_active()) >= len(queue.devices) or queue.devices[-1] in queue.list_running()
 
     def add_upload(self, path: Path) -> str:
         """Keep a LoRA file for the selected model, and return its name. Raises WeightsError if it does not fit."""

@@ -23,7 +23,6 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from pathlib import Path
 from threading import Event, Thread
 from typing import Literal
@@ -68,18 +67,6 @@ def list_training_devices(app_device: str) -> list[str]:
     return sorted(devices, key=lambda device: device == app_device)
 
 
-@dataclass(frozen=True, kw_only=True)
-class QueuedRun:
-    """The status of a run in the queue."""
-
-    name: str
-    state: Literal["running", "waiting", "ended"]
-    device: str | None = None
-    """The device of a running run."""
-    ahead: int | None = None
-    """The number of runs ahead of a waiting run."""
-
-
 class TrainingQueue:
     """Queues, starts and stops the runs in the folder `runs`. `devices` are in order of preference."""
 
@@ -93,34 +80,41 @@ class TrainingQueue:
             if earlier.is_file():
                 earlier.replace(file)
 
-    def list_runs(self) -> dict[str, QueuedRun]:
-        """Return the runs by name: running ones, then waiting ones in order, then ended ones, newest first."""
-        runs = {
-            name: QueuedRun(name=name, state="running", device=device) for device, name in self._list_running().items()
-        }
-        for path in self._list_waiting():
-            runs.setdefault(path.parent.name, QueuedRun(name=path.parent.name, state="waiting", ahead=len(runs)))
-        for path in sorted(self.folder.glob("*/started"), key=get_mtime, reverse=True):
-            runs.setdefault(path.parent.name, QueuedRun(name=path.parent.name, state="ended"))
-        return runs
+    def list_running(self) -> dict[str, str]:
+        """Return the name of the run on each busy device."""
+        running = {}
+        for device in self.devices:
+            with suppress(OSError, ValueError, psutil.Error):  # no run has used it, or the process has ended
+                name, pid = json.loads(self._get_device_file(device).read_bytes())
+                # The system reuses PIDs, but only this run's process has its stop file.
+                if psutil.Process(pid).environ().get(STOP_FILE_ENV) == str(self._get_stop_file(name)):
+                    running[device] = name
+        return running
 
     def list_active(self) -> list[str]:
-        """Return the names of the runs that are running or waiting."""
-        return [name for name, run in self.list_runs().items() if run.state != "ended"]
+        """Return the names of the running runs, and then of the waiting ones in order."""
+        waiting = self._list_waiting()  # first, so that a run that starts meanwhile is not missed
+        return list(dict.fromkeys([*self.list_running().values(), *waiting]))
+
+    def list_runs(self) -> list[str]:
+        """Return the names of the active runs, and then of those that have ended, newest first."""
+        active = self.list_active()
+        started = sorted(self.folder.glob("*/started"), key=get_mtime, reverse=True)
+        return list(dict.fromkeys([*active, *(path.parent.name for path in started)]))
 
     def get_status(self, name: str) -> Status:
         """Return the status of a run, which may have been started outside the app."""
-        queued = self.list_runs().get(name)
-        paths = RunPaths(self.runs / name)
-        was_stopped = self.was_stopped(name)
-        if queued and queued.state == "waiting":
+        is_waiting = name in self._list_waiting()  # first, as in `list_active`
+        if name in self.list_running().values():
+            return "stopping" if self.was_stopped(name) else "training"
+        if is_waiting:
             return "waiting"
-        if queued and queued.state == "running":
-            return "stopping" if was_stopped else "training"
+        paths = RunPaths(self.runs / name)
         if is_locked(paths.lock):
             return "training"
-        has_exported = get_mtime(paths.lora) >= get_mtime(self.folder / name / "started")
-        if queued and not was_stopped and (not has_exported or read_failed_stage(paths.folder)):
+        started_at = get_mtime(self.folder / name / "started")
+        has_exported = get_mtime(paths.lora) >= started_at
+        if started_at and not self.was_stopped(name) and (not has_exported or read_failed_stage(paths.folder)):
             return "failed"
         return "stopped" if needs_resume(paths.folder) else "finished"
 
@@ -248,13 +242,13 @@ class TrainingQueue:
         if not self._list_waiting():
             return
         with self._hold_mutex():
-            running = self._list_running()
+            running = self.list_running()
             free_devices = [device for device in self.devices if device not in running]
-            for device, path in zip(free_devices, self._list_waiting(), strict=False):
+            for device, name in zip(free_devices, self._list_waiting(), strict=False):
                 try:
-                    self._start(path.parent.name, device)
+                    self._start(name, device)
                 finally:  # after the start, so that the run never seems to have ended
-                    self._dequeue(path.parent.name)
+                    self._dequeue(name)
 
     def _dequeue(self, name: str) -> None:
         with suppress(FileNotFoundError):
@@ -279,7 +273,7 @@ class TrainingQueue:
         self._processes.append(process)
         deadline = time.monotonic() + POLL_INTERVAL_S
         write_file(self._get_device_file(device), json.dumps([name, process.pid]).encode())
-        while process.poll() is None and device not in self._list_running() and time.monotonic() < deadline:
+        while process.poll() is None and device not in self.list_running() and time.monotonic() < deadline:
             time.sleep(0.01)  # a new process shows its environment only after a moment
 
     def _command(self, name: str) -> list[str]:
@@ -299,19 +293,8 @@ class TrainingQueue:
 
     # -- files ----------------------------------------------------------------------------------------------------
 
-    def _list_waiting(self) -> list[Path]:
-        return sorted(self.folder.glob("*/waiting"), key=get_mtime)
-
-    def _list_running(self) -> dict[str, str]:
-        """Return the name of the run on each busy device."""
-        running = {}
-        for device in self.devices:
-            with suppress(OSError, ValueError, psutil.Error):  # no run has used it, or the process has ended
-                name, pid = json.loads(self._get_device_file(device).read_bytes())
-                # The system reuses PIDs, but only this run's process has its stop file.
-                if psutil.Process(pid).environ().get(STOP_FILE_ENV) == str(self._get_stop_file(name)):
-                    running[device] = name
-        return running
+    def _list_waiting(self) -> list[str]:
+        return [path.parent.name for path in sorted(self.folder.glob("*/waiting"), key=get_mtime)]
 
     def _hold_mutex(self) -> BaseFileLock:
         """Return a lock against other threads and apps that start runs or take them out of the queue."""

@@ -427,11 +427,12 @@ def sleeping_processes(monkeypatch) -> None:
 
 
 def list_queue(queue: TrainingQueue) -> list[tuple]:
-    return [(run.name, run.device, run.ahead) for run in queue.list_runs().values() if run.state != "ended"]
+    devices = {name: device for device, name in queue.list_running().items()}
+    return [(name, devices.get(name)) for name in queue.list_active()]
 
 
 def wait_for_device(queue: TrainingQueue) -> None:
-    while any(run.device for run in queue.list_runs().values()):
+    while queue.list_running():
         time.sleep(0.02)
 
 
@@ -445,20 +446,19 @@ def test_training_queue_is_serial_and_shared_between_apps(tmp_path, sleeping_pro
             queue.add(RunConfig(name="second", output=str(tmp_path)))
         later = TrainingQueue(tmp_path, ["cpu"])
         later.start_next()
-        assert list_queue(later) == [("first", "cpu", None), ("second", None, 1), ("third", None, 2)]
+        assert list_queue(later) == [("first", "cpu"), ("second", None), ("third", None)]
         later.stop("second")
-        assert list_queue(queue) == [("first", "cpu", None), ("third", None, 1)]
+        assert list_queue(queue) == [("first", "cpu"), ("third", None)]
         with pytest.raises(ConfigError, match="first is still training"):
             queue.resume("first")
         later.stop("first")
         wait_for_device(queue)
         queue.resume("first")
         later.start_next()
-        assert list_queue(later) == [("third", "cpu", None), ("first", None, 1)]
+        assert list_queue(later) == [("third", "cpu"), ("first", None)]
     finally:
-        for run in queue.list_runs().values():
-            if run.state != "ended":
-                queue.stop(run.name)
+        for name in queue.list_active():
+            queue.stop(name)
         wait_for_device(queue)
     with pytest.raises(ConfigError, match="has ended"):
         queue.stop("third")
@@ -471,7 +471,7 @@ def test_run_can_have_the_name_of_a_device(tmp_path, sleeping_processes):
     queue.add(RunConfig(name="cpu", output=str(tmp_path)))
     queue.start_next()
     try:
-        assert list_queue(queue) == [("cpu", "cpu", None)]
+        assert list_queue(queue) == [("cpu", "cpu")]
     finally:
         queue.stop("cpu")
         wait_for_device(queue)
@@ -486,7 +486,7 @@ def test_training_process_gets_free_gpu(tmp_path, monkeypatch):
         queue.add(RunConfig(name=name, output=str(tmp_path)))
     queue.start_next()
     try:
-        assert list_queue(queue) == [("first", "cuda:1", None), ("second", "cuda:0", None), ("third", None, 2)]
+        assert list_queue(queue) == [("first", "cuda:1"), ("second", "cuda:0"), ("third", None)]
         while not (queue.read_output("first") and queue.read_output("second")):
             time.sleep(0.02)
         assert (queue.read_output("first"), queue.read_output("second")) == ("6\n", "4\n")

@@ -95,10 +95,10 @@ def test_queue_stops_a_run_at_a_safe_point(tmp_path, monkeypatch):
     queue = TrainingQueue(tmp_path, ["cpu"])
     queue.add(config)
     queue.start_next()
-    wait_until(lambda: config.paths.round_lora(1).exists() or queue.list_runs()["queued"].state == "ended")
-    assert queue.list_runs()["queued"].state == "running", queue.read_output("queued")
+    wait_until(lambda: config.paths.round_lora(1).exists() or not queue.list_active())
+    assert list(queue.list_running().values()) == ["queued"], queue.read_output("queued")
     TrainingQueue(tmp_path, ["cpu"]).stop("queued")  # as a restarted app would
-    wait_until(lambda: queue.list_runs()["queued"].state == "ended")
+    wait_until(lambda: not queue.list_active())
     assert "stopped by SIGTERM; continue with" in queue.read_output("queued")
 
 

@@ -69,11 +69,11 @@ def send_mix(workspace: Workspace, folder: Path, query: str) -> Response:
         record = ImageRecord.from_query(query)
         if record is None:
             raise ConfigError("this link names no mix; generate one in Compare")
-        restored = restore_record(workspace, record)
-        if restored.problems:
-            raise ConfigError(" ".join(restored.problems))
+        restored, problems = restore_record(workspace, record)
+        if problems:
+            raise ConfigError(" ".join(problems))
         models = workspace.load()
-        mix = restored.record.settings.mix
+        mix = restored.settings.mix
         loras = [models.get_lora(name).path for name in mix]
         with BUILD_LOCK:
             name = convert_mix_for_comfyui(loras, list(mix.values()), models.model, file)

@@ -6,12 +6,12 @@ import hashlib
 import json
 import sqlite3
 import time
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 from raftdiff.config.loading import validate_settings
 from raftdiff.config.schema import ModelConfig
@@ -41,7 +41,10 @@ MIGRATIONS = (  # add one with any change of the tables
     "UPDATE images SET model = model || ', seed ' || seed",
 )
 IS_DELETED = "id IN (SELECT id FROM deleted)"
-COLUMNS = f"id, drawn_at, favorite, {IS_DELETED}, prompt, model, query, scores, small"
+COLUMNS = (  # under their names in `GalleryImage`
+    f"id, drawn_at AS generated_at, favorite, {IS_DELETED} AS is_deleted, prompt, model AS label, query, scores, "
+    "small AS thumbnail"
+)
 
 View = Literal["all", "favorites", "deleted"]
 CONDITIONS: dict[View, str] = {
@@ -199,16 +202,6 @@ def _hash_link(record: ImageRecord) -> str:
     return hashlib.sha256(record.to_query().encode()).hexdigest()[:32]
 
 
-def _parse_row(row: Sequence[Any]) -> GalleryImage:
-    image_id, generated_at, favorite, is_deleted, prompt, label, query, scores, thumbnail = row
-    return GalleryImage(
-        id=image_id,
-        generated_at=generated_at,
-        favorite=bool(favorite),
-        is_deleted=bool(is_deleted),
-        prompt=prompt,
-        label=label,
-        query=query,
-        scores=json.loads(scores),
-        thumbnail=thumbnail,
-    )
+def _parse_row(row: sqlite3.Row) -> GalleryImage:
+    flags = {"favorite": bool(row["favorite"]), "is_deleted": bool(row["is_deleted"])}
+    return GalleryImage(**dict(row, **flags, scores=json.loads(row["scores"])))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 
 from raftdiff.core.errors import RaftdiffError
@@ -40,21 +39,15 @@ def _read_origin(workspace: Workspace, path: Path) -> LoraOrigin:
     return LoraOrigin(hash=weights_hash, run=names.get(folder.resolve(), folder.resolve().name), round=round or None)
 
 
-@dataclass(frozen=True)
-class RestoredRecord:
-    """A record with the names that its LoRAs have now."""
+def restore_record(workspace: Workspace, record: ImageRecord) -> tuple[ImageRecord, list[str]]:
+    """Find the LoRAs of a record for the loaded model, also among the rounds of runs and earlier uploads.
 
-    record: ImageRecord
-    problems: list[str]
-    """Why it would not give the same images, in sentences. Empty if it does."""
-
-
-def restore_record(workspace: Workspace, record: ImageRecord) -> RestoredRecord:
-    """Find the LoRAs of a record for the loaded model, also among the rounds of runs and earlier uploads."""
+    Returns:
+        The record with the names that its LoRAs have now, and any sentences on why it would not give the same images.
+    """
     models = workspace.load()
     if record.model and record.model_name != models.name:
-        problem = f"These images were made with the model {record.model_name}, but {models.name} is loaded."
-        return RestoredRecord(record, [problem])
+        return record, [f"These images were made with the model {record.model_name}, but {models.name} is loaded."]
     problems = []
     if record.model and record.model != models.id:
         problems.append(f"The model {models.name} has changed since these images were made.")
@@ -65,7 +58,7 @@ def restore_record(workspace: Workspace, record: ImageRecord) -> RestoredRecord:
         if not found:
             state = "has changed since these images were made" if name in models.loras else "is missing or has changed"
             problems.append(f"The LoRA {name} {state}.")
-    return RestoredRecord(record.rename_loras(names), problems)
+    return record.rename_loras(names), problems
 
 
 def _find_lora(workspace: Workspace, name: str, origin: LoraOrigin | None) -> str | None:

@@ -55,19 +55,15 @@ class ProjectStore:
     def create(self, name: str, base: str, setup: ProjectSetup | None = None, runs: Sequence[str] = ()) -> Project:
         """Add a project without votes."""
         project = Project(id=secrets.token_hex(6), name=name, base=base, setup=setup, runs=runs)
-        with self._database.transaction() as connection:
-            connection.execute(
-                "INSERT INTO projects VALUES (:id, :name, :base, :used_at, :setup, :runs)", _serialize(project)
-            )
+        self.save(project)
         return project
 
     def save(self, project: Project) -> None:
-        """Store the changes to a project, and make it the first of `all`."""
+        """Store a project, and make it the first of `all`."""
+        setup = project.setup.model_dump_json(exclude_defaults=True) if project.setup else None
+        row = vars(project) | {"used_at": time.time(), "setup": setup, "runs": json.dumps(list(project.runs))}
         with self._database.transaction() as connection:
-            connection.execute(
-                "UPDATE projects SET name = :name, used_at = :used_at, setup = :setup, runs = :runs WHERE id = :id",
-                _serialize(project),
-            )
+            connection.execute("REPLACE INTO projects VALUES (:id, :name, :base, :used_at, :setup, :runs)", row)
 
     def all(self) -> list[Project]:
         """Return all projects, the most recently used first."""
@@ -82,11 +78,6 @@ class ProjectStore:
         if row is None:
             raise ConfigError("This app has no such project. Click Vote to open another one.")
         return _parse(row)
-
-
-def _serialize(project: Project) -> dict[str, object]:
-    setup = project.setup.model_dump_json(exclude_defaults=True) if project.setup else None
-    return vars(project) | {"used_at": time.time(), "setup": setup, "runs": json.dumps(list(project.runs))}
 
 
 def _parse(row: sqlite3.Row) -> Project:

@@ -139,12 +139,12 @@ class CompareTab:
 
         draft = _parse_draft(draft_query, models)
         if record:
-            restored = restore_record(workspace, record)
-            updates = self.form.fill(models, _keep_strengths(draft, restored.record) if draft else restored.record)
-            if restored.problems:
-                return updates | self._clear_board(" ".join(restored.problems), CHANGED_HINT)
+            restored, problems = restore_record(workspace, record)
+            updates = self.form.fill(models, _keep_strengths(draft, restored) if draft else restored)
+            if problems:
+                return updates | self._clear_board(" ".join(problems), CHANGED_HINT)
             if known_model:
-                return updates | self._start_board(restored.record)
+                return updates | self._start_board(restored)
             # Any site can link to settings, so those that this app has not generated before wait for a click.
             return updates | self._clear_board("Click Generate", HINT)
 

@@ -503,9 +503,9 @@ def test_round_axis_of_grid_generates_with_each_checkpoint(runs):
 
 @pytest.mark.parametrize("query", ["prompt=a&mix=1:first+round+1", "prompt=a&lora=first-round-1"])
 def test_link_of_an_earlier_version_finds_its_round(tab, query):
-    restored = restore_record(tab.workspace, ImageRecord.from_query(query))
-    assert restored.problems == []
-    [name] = restored.record.settings.lora_names
+    restored, problems = restore_record(tab.workspace, ImageRecord.from_query(query))
+    assert problems == []
+    [name] = restored.settings.lora_names
     assert tab.workspace.load().loras[name].path == tab.workspace.runs.open("first").paths.round_lora(1)
 
 

@@ -22,13 +22,13 @@ from raftdiff.pipelines.diffusion.label_pipelines import is_unconditional
 from raftdiff.pipelines.diffusion.loading import get_pipeline_class
 from raftdiff.pipelines.lora.files import find_lora_file, name_lora
 from raftdiff.planning.planner import quantize_if_needed
+from raftdiff.runtime.network.credentials import LOOPBACK
 from raftdiff.workflows.runs import find_enclosing_run
 from raftdiff.workflows.saved_run import SavedRun, find_saved_run, open_run
 
 from .device import BUILD_LOCK
 from .models import BASE, ImageSettings, LoraFile
 from .runs import RunFolder, RunIndex, find_free_name
-from .security import LOOPBACK
 from .settings import MIX, ComparisonSettings, escape_prompt, get_image_settings
 
 DEFAULT_MODEL = "shapes"

@@ -19,7 +19,6 @@ from raftdiff.app.models import BASE, GeneratedImage, ModelManager
 from raftdiff.app.origins import make_record, restore_record
 from raftdiff.app.records import ImageRecord
 from raftdiff.app.runs import RunFolder, get_by_name, get_mtime
-from raftdiff.app.security import MIX_DOWNLOAD_URL
 from raftdiff.app.settings import ComparisonSettings, escape_prompt, get_image_settings
 from raftdiff.app.state import build_image_reward
 from raftdiff.app.training.templates import ConfigTemplates
@@ -259,9 +258,7 @@ class CompareTab:
             for row in rows[len(stored) :]:
                 records = [record.for_image(row.prompt, image.sample.seed, name) for name, image in row.images.items()]
                 stored.append(self._store(models, records, list(row.images.values())))
-            board = pages.render(
-                "board", rows=rows, stored=stored, best_of=settings.best_of, mix_download=MIX_DOWNLOAD_URL
-            )
+            board = pages.render("board", rows=rows, stored=stored, best_of=settings.best_of)
             yield {self.results: board}
         download = self.folder / get_page_id(request) / "raftdiff-images.zip"
         write_file(download, create_archive(settings, rows, models.name))

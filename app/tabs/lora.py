@@ -9,7 +9,6 @@ import gradio as gr
 
 from raftdiff.app.messages import reword_advice
 from raftdiff.app.runs import RunFolder, get_by_name, get_mtime
-from raftdiff.app.security import DOWNLOAD_URL
 from raftdiff.app.training.queue import ACTIVE_STATUSES
 from raftdiff.app.training.templates import get_goal
 from raftdiff.app.voting import Voting
@@ -80,7 +79,7 @@ class LoraTab:
             return {self.summary: pages.render_placeholder("No LoRAs yet", "Train one under New LoRA.")}
         name = params.get("run", names[0])
         previews = {other: self.workspace.runs.get_preview_version(other) for other in names}
-        links = pages.render("names", previews=previews, name=name, download=DOWNLOAD_URL)
+        links = pages.render("names", previews=previews, name=name)
         try:
             run = self._open(name)
             output = self.queue.read_output(name) if name in self.queue.list_runs() else ""
@@ -159,7 +158,6 @@ class LoraTab:
             has_votes=run and get_goal(run.config) == "votes",
             is_decided=is_tested and blind_test and blind_test.outcome != "open",
             buttons=self._list_buttons(name),
-            download=DOWNLOAD_URL,
         )
 
     def _on_click(self, event: gr.EventData) -> tuple[str, str]:
@@ -237,5 +235,4 @@ def render_details(run: RunFolder, result: Result | None, is_training: bool, but
         chart_note=_explain_chart(result) if result else "",
         advice=reword_advice(result.verdict.advice, is_from_votes=is_from_votes, buttons=buttons) if result else "",
         max_rows=MAX_ROWS,
-        download=DOWNLOAD_URL,
     )

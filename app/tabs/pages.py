@@ -16,6 +16,7 @@ from raftdiff.app.arena.leaderboard import compute_standings
 from raftdiff.app.arena.votes import Pair, Vote
 from raftdiff.app.comparison import find_best_by_reward
 from raftdiff.app.messages import format_error, hide_paths, reword
+from raftdiff.app.security import DOWNLOAD, EXPORT, MIX_DOWNLOAD, SIGN_OUT
 from raftdiff.core.errors import RaftdiffError
 from raftdiff.core.types import Prompt
 from raftdiff.reporting.images import SMALL_SIDE, SampleView, view_input_images, view_sample
@@ -30,6 +31,7 @@ TEMPLATES = Path(__file__).parents[1] / "templates"
 CSS = TEMPLATES / "app.css"
 JS = TEMPLATES / "app.js"
 EXAMPLE = TEMPLATES / "example.png"
+ROUTES = {"download": DOWNLOAD, "mix_download": MIX_DOWNLOAD, "export": EXPORT, "sign_out": SIGN_OUT}
 CHOICE_LABELS = {"left": "left is better", "right": "right is better", "tie": "a tie", "bad": "both are bad"}
 
 
@@ -38,7 +40,8 @@ def render(template: str, **values: object) -> str:
     jinja_template = create_environment(TEMPLATES).get_template(f"{template}.html.jinja")
     functions = {"view_sample": view_sample, "view_png": _view_png, "inputs": view_input_images, "link": make_link}
     wording = {"public_name": get_public_name, "hide_paths": hide_paths, "reword": reword}
-    return jinja_template.render(**functions, **wording, **values)
+    urls = {name: f".{route}" for name, route in ROUTES.items()}  # relative, because a proxy may add a prefix
+    return jinja_template.render(**functions, **wording, **urls, **values)
 
 
 def render_status(text: str, kind: str = "") -> str:

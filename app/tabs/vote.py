@@ -10,7 +10,6 @@ from raftdiff.app.arena.arena import Arena
 from raftdiff.app.arena.projects import Project
 from raftdiff.app.device import Cancelled, SessionRequests, StatusFn, ignore_status
 from raftdiff.app.models import BASE, ModelVariant
-from raftdiff.app.security import EXPORT_URL
 from raftdiff.app.training.votes import describe_blind_test, find_missing_download, save_blind_test
 from raftdiff.app.voting import MissingPromptsError, Voting
 from raftdiff.app.workspace import DeviceBusyError, Workspace
@@ -148,7 +147,7 @@ class VoteTab:
             base_id = arena.models.compute_id(ModelVariant(name=BASE))
             results += pages.render_leaderboard(votes, base_id, arena.models.penalties)
         if any(vote.has_winner for vote in votes):
-            results += pages.render("export", url=EXPORT_URL, project=project)
+            results += pages.render("export", project=project)
         count = len(arena.list_new_votes())
         is_ready = count >= MIN_VOTES
         blind_test = describe_blind_test(arena)

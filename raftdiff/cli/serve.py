@@ -68,7 +68,8 @@ def reward(args: Namespace, console: Console) -> None:
                 "run itself, where its option `device` can give it another GPU"
             )
         rewards[config.reported_name] = served
-    base_url = f"http://{args.host}:{args.port}/v1"
+    url_host = f"[{args.host}]" if ":" in args.host else args.host
+    base_url = f"http://{url_host}:{args.port}/v1"
     for name in rewards:
         options = f"{{base_url: '{base_url}', reward: {name}}}"
         console.print(f"{name} on {device}, as  {{name: remote, options: {options}}}", soft_wrap=True)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import httpx
 from gradio_client import Client
 
+from support.server import needs_ipv6
 from support.tiny_app import make_run, read_votes, save_model, serve_app
 
 
@@ -23,3 +25,10 @@ def test_app_compares_a_run_with_its_base_and_stores_a_vote(tmp_path):
     assert (base["model"], aligned["model"]) == ("base", "aligned")
     assert base["image"] != aligned["image"]
     assert [vote.prompt for vote in read_votes(runs, model)] == [pair["prompt"]]
+
+
+@needs_ipv6
+def test_app_listens_on_an_ipv6_address(tmp_path):
+    with serve_app(tmp_path / "runs", base=str(save_model(tmp_path / "model")), host="::1") as url:
+        assert url.startswith("http://[::1]:")
+        assert httpx.get(f"{url}config", trust_env=False).status_code == 200

@@ -28,8 +28,8 @@ from raftdiff.reward_models.remote.server import create_app
 from raftdiff.reward_models.requirements import find_inapplicable, require_input_images
 from raftdiff.reward_models.text.rules import ExactMatchReward, LengthReward, RepetitionReward
 from raftdiff.runtime.network.endpoint import Endpoint
-from support.cli import run_cli_failing
-from support.server import serve_replies
+from support.cli import run_cli, run_cli_failing
+from support.server import needs_ipv6, serve_replies
 from support.tiny_runs import make_pipeline_run, make_tiny_config
 
 
@@ -201,6 +201,13 @@ def test_malicious_request_is_rejected(content, status):
 def test_public_host_requires_api_key(monkeypatch):
     monkeypatch.delenv("RAFTDIFF_KEY", raising=False)
     assert "set a key in RAFTDIFF_KEY" in run_cli_failing("serve-reward", "jpeg", "--host", "0.0.0.0")
+
+
+@needs_ipv6
+def test_server_prints_a_valid_url_for_an_ipv6_address(monkeypatch):
+    monkeypatch.setattr(uvicorn.Server, "run", lambda self, sockets: sockets[0].close())
+    port = find_free_port()
+    assert f"'http://[::1]:{port}/v1'" in run_cli("serve-reward", "jpeg", "--host", "::1", "--port", str(port)).out
 
 
 def test_port_in_use_is_reported():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -12,6 +13,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 from unittest import mock
 from urllib.parse import urlsplit
+
+import pytest
 
 Reply = Callable[[dict[str, Any]], Any]
 PROBE_TEXTS = ("capital of France", "ten random words")  # in the test requests of the judge and of the teacher
@@ -141,3 +144,12 @@ def answer_probe(request: dict[str, Any]) -> Any:
     text = f"seed {request.get('seed')}"
     [choice] = make_chat_completion(text, {text: 0.0})["choices"]
     return {"choices": [choice | {"text": text}]}
+
+
+def _has_ipv6() -> bool:
+    with suppress(OSError), socket.create_server(("::1", 0), family=socket.AF_INET6):
+        return True
+    return False
+
+
+needs_ipv6 = pytest.mark.skipif(not _has_ipv6(), reason="this machine has no IPv6 loopback address")

@@ -6,21 +6,21 @@ Version 2 is an MLP without activations: https://github.com/christophschuhmann/i
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import torch
 
 from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.errors import WeightsError
 from raftdiff.core.registry import model_path
-from raftdiff.core.reward import DifferentiableReward, ModelSize
+from raftdiff.core.reward import DifferentiableReward
 from raftdiff.core.types import Sample
 
 from .encoders import load_clip_encoder
-from .encoders.sizes import list_encoder_sizes
+from .encoders.models import ClipEncoder
+from .encoders.reward import EncoderReward
 from .pretrained import describe_source, find_weights_file, is_hub_id, read_tensors
 
 _V1_KEYS = {"weight", "bias"}
@@ -96,7 +96,7 @@ def load_head(path: Path) -> AestheticHead:
     return AestheticHead(weight_D=weight_D.float(), bias=scalar_bias.float())
 
 
-class AestheticReward(DifferentiableReward):
+class AestheticReward(EncoderReward[ClipEncoder], DifferentiableReward):
     """Aesthetic score of the image, about 1 to 10, from a LAION predictor on its CLIP embedding.
 
     The prompt is ignored. A head works only with the CLIP model that it was trained on. For version 2, and for the
@@ -137,9 +137,8 @@ class AestheticReward(DifferentiableReward):
         if path.is_dir():
             path = path / "aesthetic.safetensors"
         self._head = load_head(path)
-        self.encoder = load_clip_encoder(model, pretrained, revision=revision, device=device, dtype=dtype)
+        super().__init__(load_clip_encoder(model, pretrained, revision=revision, device=device, dtype=dtype))
         self.weights_from = f"{describe_source(source, path)} on {self.encoder.weights_from}"
-        self.models = self.encoder.models
         head_width = len(self._head.weight_D)
         if head_width != self.encoder.width:
             raise WeightsError(
@@ -147,11 +146,6 @@ class AestheticReward(DifferentiableReward):
                 f" {self.encoder.width}; use the CLIP that the head was trained on"
             )
         self._batch_size = batch_size
-
-    @classmethod
-    def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
-        """Describe its encoder. See `Reward.list_model_sizes`."""
-        return list_encoder_sizes(options["model"])
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Rate each image. See `Reward.score`."""

@@ -17,12 +17,14 @@ from raftdiff.core.reward import FOLLOWS_PROMPTS, DifferentiableReward, ModelSiz
 from raftdiff.core.types import Prompt, Sample
 
 from .encoders import load_clip_encoder
+from .encoders.models import ClipEncoder
 from .encoders.preprocessing import Resize
-from .encoders.sizes import VIT_H_PARAMETERS, list_encoder_sizes
+from .encoders.reward import EncoderReward
+from .encoders.sizes import VIT_H_PARAMETERS
 from .pretrained import describe_source, find_weights_file
 
 
-class ClipReward(DifferentiableReward):
+class ClipReward(EncoderReward[ClipEncoder], DifferentiableReward):
     """CLIP score: 100 times the cosine similarity of the image and prompt embeddings, from any CLIP or SigLIP."""
 
     name = "clip"
@@ -61,11 +63,10 @@ class ClipReward(DifferentiableReward):
             ConfigError: the model name or the dtype is unknown.
             WeightsError: weights are missing or do not match the model. They are never replaced by random ones.
         """
-        self.encoder = load_clip_encoder(
+        encoder = load_clip_encoder(
             model, pretrained, processor=processor, revision=revision, device=device, dtype=dtype, resize=resize
         )
-        self.weights_from = self.encoder.weights_from
-        self.models = self.encoder.models
+        super().__init__(encoder)
         self.features = self.encoder if diversity else None
         self._batch_size = batch_size
         if scale is None:
@@ -75,24 +76,22 @@ class ClipReward(DifferentiableReward):
             self._scale = scale
             self._bias = 0.0
 
-    @classmethod
-    def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
-        """Describe its encoder. See `Reward.list_model_sizes`."""
-        return list_encoder_sizes(options["model"])
-
     def can_read(self, prompts: Sequence[Prompt]) -> list[bool]:
         """Check the length and the script of each prompt. See `Reward.can_read`."""
         return self.encoder.can_read([prompt.text for prompt in prompts])
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score each sample, from -`scale` to `scale` if `scale` is given. See `Reward.score`."""
-        return self._scale * self.encoder.cosine(samples, self._batch_size) + self._bias
+        image_BD = self.encoder(samples, self._batch_size)
+        return self._score_embeddings(image_BD, [sample.prompt.text for sample in samples])
 
     def score_with_gradients(self, images: torch.Tensor, prompts: Sequence[str]) -> torch.Tensor:
         """Score images with gradients. See `DifferentiableReward.score_with_gradients`."""
-        text_BD = self.encoder.text_features(prompts, batch_size=self._batch_size).to(images.device)
-        cosine_B = (self.encoder.embed(images) * text_BD).sum(dim=-1)
-        return self._scale * cosine_B + self._bias
+        return self._score_embeddings(self.encoder.embed(images), prompts)
+
+    def _score_embeddings(self, image_BD: torch.Tensor, prompts: Sequence[str]) -> torch.Tensor:
+        text_BD = self.encoder.text_features(prompts, batch_size=self._batch_size).to(image_BD.device)
+        return self._scale * (image_BD * text_BD).sum(dim=-1) + self._bias
 
 
 class PickScoreReward(ClipReward):

@@ -17,21 +17,20 @@ import torch.nn.functional as F
 
 from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.errors import DataError
-from raftdiff.core.reward import ModelSize, PromptRequirement, Reward
-from raftdiff.core.types import Modality, Prompt, Sample
+from raftdiff.core.reward import PromptRequirement
+from raftdiff.core.types import Prompt, Sample
 
 from . import outputs
 from .encoders import load_clip_encoder, load_image_encoder
-from .encoders.models import ImageEncoder
-from .encoders.sizes import list_encoder_sizes
+from .encoders.models import ClipEncoder, ImageEncoder
+from .encoders.reward import EncoderReward
 from .requirements import get_column, require, require_input_images
 
 
-class InputSimilarityReward(Reward):
+class InputSimilarityReward(EncoderReward[ImageEncoder]):
     """Cosine similarity of the DINO or CLIP embeddings of the edited image and the input image."""
 
     name = "input-similarity"
-    modality: Modality = "image"
     requirement = require_input_images("image")
 
     def __init__(
@@ -58,15 +57,8 @@ class InputSimilarityReward(Reward):
             ConfigError: the model name or the dtype is unknown.
             WeightsError: weights are missing or do not match the model. They are never replaced by random ones.
         """
-        self._encoder = load_image_encoder(model, pretrained, revision=revision, device=device, dtype=dtype)
+        super().__init__(load_image_encoder(model, pretrained, revision=revision, device=device, dtype=dtype))
         self._batch_size = batch_size
-        self.weights_from = self._encoder.weights_from
-        self.models = self._encoder.models
-
-    @classmethod
-    def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
-        """Describe its encoder. See `Reward.list_model_sizes`."""
-        return list_encoder_sizes(options["model"])
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score each sample, from -1 to 1. See `Reward.score`.
@@ -74,15 +66,14 @@ class InputSimilarityReward(Reward):
         Raises:
             DataError: a prompt has no input image `image`.
         """
-        after_BD, before_BD = _embed_edited_and_input(samples, self._encoder, self._batch_size)
+        after_BD, before_BD = _embed_edited_and_input(samples, self.encoder, self._batch_size)
         return (after_BD * before_BD).sum(dim=-1)  # the embeddings have unit length
 
 
-class ClipDirectionalReward(Reward):
+class ClipDirectionalReward(EncoderReward[ClipEncoder]):
     """Directional CLIP similarity: the cosine between the change of the image and the change of its caption."""
 
     name = "clip-directional"
-    modality: Modality = "image"
 
     def __init__(
         self,
@@ -115,20 +106,14 @@ class ClipDirectionalReward(Reward):
             ConfigError: the model name or the dtype is unknown.
             WeightsError: weights are missing or do not match the model. They are never replaced by random ones.
         """
-        self._encoder = load_clip_encoder(
+        encoder = load_clip_encoder(
             model, pretrained, processor=processor, revision=revision, device=device, dtype=dtype
         )
+        super().__init__(encoder)
         self._before_column = before
         self._after_column = after
         self.requirement = self.get_requirement({"before": before, "after": after})
         self._batch_size = batch_size
-        self.weights_from = self._encoder.weights_from
-        self.models = self._encoder.models
-
-    @classmethod
-    def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
-        """Describe its encoder. See `Reward.list_model_sizes`."""
-        return list_encoder_sizes(options["model"])
 
     @classmethod
     def get_requirement(cls, options: Mapping[str, Any]) -> PromptRequirement | None:
@@ -148,8 +133,8 @@ class ClipDirectionalReward(Reward):
         """
         captions_after = [_get_caption(sample, self._after_column) for sample in samples]
         captions_before = [_get_caption(sample, self._before_column) for sample in samples]
-        image_after_BD, image_before_BD = _embed_edited_and_input(samples, self._encoder, self._batch_size)
-        text_features = self._encoder.text_features(captions_after + captions_before, batch_size=self._batch_size)
+        image_after_BD, image_before_BD = _embed_edited_and_input(samples, self.encoder, self._batch_size)
+        text_features = self.encoder.text_features(captions_after + captions_before, batch_size=self._batch_size)
         text_after_BD, text_before_BD = text_features.chunk(2)
         return F.cosine_similarity(image_after_BD - image_before_BD, text_after_BD - text_before_BD)
 

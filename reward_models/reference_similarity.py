@@ -10,10 +10,10 @@ the disliked images, or else samples of the base model, which only a training ru
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 import torch
 
@@ -21,14 +21,13 @@ from raftdiff.config.schema import REFERENCE_REWARD, Dtype, ReferencesConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.fields import NonNegativeFloat, PositiveInt
 from raftdiff.core.references import ReferenceImage, ReferenceMatch, ReferenceReward
-from raftdiff.core.reward import ModelSize
 from raftdiff.core.types import Sample
 from raftdiff.data.images import to_tensor
 from raftdiff.data.references import load_references, open_reference
 
 from .encoders import load_image_encoder
 from .encoders.models import ImageEncoder, StyleEncoder
-from .encoders.sizes import list_encoder_sizes
+from .encoders.reward import EncoderReward
 
 logger = logging.getLogger(__name__)
 
@@ -39,7 +38,7 @@ NEAR_COPY_RATIO = 0.25
 encoders have different scales, and photographs of one subject are much closer than unrelated ones."""
 
 
-class ReferenceSimilarityReward(ReferenceReward):
+class ReferenceSimilarityReward(EncoderReward[ImageEncoder], ReferenceReward):
     """Similarity to a folder of example images in content or style, by DINOv2, SigLIP or CLIP features."""
 
     name = REFERENCE_REWARD
@@ -90,46 +89,39 @@ class ReferenceSimilarityReward(ReferenceReward):
         if not splits[split]:
             raise ConfigError(f"{self.name}: no example is held out; raise references.eval_fraction, or set split: all")
 
-        self._content_encoder = load_image_encoder(model, pretrained, revision=revision, device=device, dtype=dtype)
-        self._encoder = self._content_encoder
+        super().__init__(load_image_encoder(model, pretrained, revision=revision, device=device, dtype=dtype))
+        self._score_encoder = self.encoder
         if compare == "style":
-            self._encoder = StyleEncoder(self._content_encoder, device=device, dtype=dtype)
+            self._score_encoder = StyleEncoder(self.encoder, device=device, dtype=dtype)
         self._batch_size = batch_size
         self._contrast = DEFAULT_CONTRAST[compare] if contrast is None else contrast
-        self.weights_from = self._content_encoder.weights_from
-        self.models = self._content_encoder.models
-        self.features = self._content_encoder if diversity else None
+        self.features = self.encoder if diversity else None
         self.needs_baseline = bool(self._contrast) and not self.references.disliked
 
         # Embeddings have unit length, so a mean cosine is the dot product with the mean embedding.
-        self._positive_D = self._embed(splits[split], self._encoder).mean(dim=0)
+        self._positive_D = self._embed(splits[split], self._score_encoder).mean(dim=0)
         self._negative_D = torch.zeros_like(self._positive_D)
         if self._contrast and self.references.disliked:
-            self._negative_D = self._embed(self.references.disliked, self._encoder).mean(dim=0)
+            self._negative_D = self._embed(self.references.disliked, self._score_encoder).mean(dim=0)
         if split == "held-out":
             self._warn_if_held_out_are_copies()
 
-    @classmethod
-    def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
-        """Describe its encoder. See `Reward.list_model_sizes`."""
-        return list_encoder_sizes(options["model"])
-
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Score each sample, within ±(1 + `contrast`). See `Reward.score`."""
-        return self._score_embeddings(self._encoder(samples, self._batch_size))
+        return self._score_embeddings(self._score_encoder(samples, self._batch_size))
 
     def score_with_gradients(self, images: torch.Tensor, prompts: Sequence[str]) -> torch.Tensor:
         """Score images with gradients. See `DifferentiableReward.score_with_gradients`."""
-        return self._score_embeddings(self._encoder.embed(images))
+        return self._score_embeddings(self._score_encoder.embed(images))
 
     def set_baseline(self, samples: Sequence[Sample]) -> None:
         """Use samples of the base model as the negatives. See `ReferenceReward.set_baseline`."""
-        self._negative_D = self._encoder(samples, self._batch_size).mean(dim=0)
+        self._negative_D = self._score_encoder(samples, self._batch_size).mean(dim=0)
         self.needs_baseline = False
 
     def find_nearest(self, samples: Sequence[Sample]) -> list[ReferenceMatch]:
         """Find the nearest examples by content, even in a style reward. See `ReferenceReward.find_nearest`."""
-        cosine_BN = self._content_encoder(samples, self._batch_size) @ self._liked_ND.T
+        cosine_BN = self.encoder(samples, self._batch_size) @ self._liked_ND.T
         cosine_B, index_B = cosine_BN.max(dim=1)
         matches = []
         for cosine, index in zip(cosine_B.tolist(), index_B.tolist(), strict=True):
@@ -157,7 +149,7 @@ class ReferenceSimilarityReward(ReferenceReward):
 
     @cached_property
     def _liked_ND(self) -> torch.Tensor:
-        return self._embed(self.references.liked, self._content_encoder)
+        return self._embed(self.references.liked, self.encoder)
 
     @cached_property
     def _near_copy_cosine(self) -> float:

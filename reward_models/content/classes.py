@@ -20,7 +20,9 @@ from raftdiff.core.suggestions import suggest_name
 from raftdiff.core.types import Modality, Sample
 from raftdiff.reward_models import outputs
 from raftdiff.reward_models.encoders import load_clip_encoder
+from raftdiff.reward_models.encoders.models import ClipEncoder
 from raftdiff.reward_models.encoders.preprocessing import read_processor
+from raftdiff.reward_models.encoders.reward import EncoderReward
 from raftdiff.reward_models.encoders.sizes import list_encoder_sizes
 from raftdiff.reward_models.pretrained import describe_source, load_model, load_pretrained
 
@@ -130,10 +132,8 @@ def _find_class_ids(id2label: Mapping[int, str], label: str | int, source: str) 
     )
 
 
-class ClipClassesReward(ClassReward):
+class ClipClassesReward(EncoderReward[ClipEncoder], ClassReward):
     """Base class of rewards for which CLIP chooses among captions."""
-
-    modality: Modality = "image"
 
     def __init__(
         self,
@@ -160,15 +160,8 @@ class ClipClassesReward(ClassReward):
             WeightsError: weights are missing or do not match the model.
         """
         _check_classes(self.name, classes)
-        self.encoder = load_clip_encoder(model, pretrained, revision=revision, device=device, dtype=dtype)
-        self.weights_from = self.encoder.weights_from
-        self.models = self.encoder.models
+        super().__init__(load_clip_encoder(model, pretrained, revision=revision, device=device, dtype=dtype))
         self.classes = tuple(classes)
-
-    @classmethod
-    def list_model_sizes(cls, options: Mapping[str, Any]) -> list[ModelSize]:
-        """Describe its encoder. See `Reward.list_model_sizes`."""
-        return list_encoder_sizes(options["model"])
 
     def classify(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Give each image the caption that is most similar to it. See `ClassReward.classify`."""

@@ -171,16 +171,6 @@ class ClipEncoder(ImageEncoder):
 
         return _embed_with_cache(self._text_embeddings, texts, encode, batch_size, self._text_batcher)
 
-    def cosine(self, samples: Sequence[Sample], batch_size: int = 32) -> torch.Tensor:
-        """Compute the cosine similarity of each image and its prompt.
-
-        Returns:
-            float32 [B] on the CPU, from -1 to 1.
-        """
-        text_BD = self.text_features([sample.prompt.text for sample in samples], batch_size=batch_size)
-        image_BD = self(samples, batch_size)
-        return (image_BD * text_BD).sum(dim=-1)
-
 
 def _normalize(features: torch.Tensor) -> torch.Tensor:
     return F.normalize(features.float(), dim=-1).cpu()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from transformers import AutoConfig
 
@@ -20,8 +20,7 @@ from raftdiff.storage.cache_paths import describe_file
 
 from .models import ClipEncoder, ImageEncoder, OpenClipEncoder, TransformersClipEncoder, VisionEncoder
 from .preprocessing import Resize
-
-_EncoderT = TypeVar("_EncoderT", bound=ImageEncoder)
+from .reward import EncoderT
 
 _loaded: dict[tuple, tuple[list[bytes], Any]] = {}
 """For each class and its arguments, a description of the local files and the encoder that was loaded from them."""
@@ -54,7 +53,8 @@ def load_clip_encoder(
         The encoder. It is shared by the rewards that use it, and loaded again only if its local files change.
 
     Raises:
-        ConfigError: the model name or the dtype is unknown, or the model does not embed both images and texts.
+        ConfigError: the model name or the dtype is unknown, the model does not embed both images and texts, or its
+            preprocessing is not supported.
         WeightsError: weights are missing or do not match the model. They are never replaced by random ones.
     """
     parse_dtype(dtype)  # fail before anything is downloaded
@@ -76,7 +76,7 @@ def load_clip_encoder(
     return _load_shared(OpenClipEncoder, name, weights, device=device, dtype=dtype, resize=resize)
 
 
-def _load_shared(encoder_class: Callable[..., _EncoderT], *sources: str | None, **options: Any) -> _EncoderT:
+def _load_shared(encoder_class: Callable[..., EncoderT], *sources: str | None, **options: Any) -> EncoderT:
     """Return one encoder for all calls with the same arguments. Load it again if its local files have changed."""
     files = []
     for source in filter(None, (*sources, options.get("processor"))):
@@ -87,8 +87,7 @@ def _load_shared(encoder_class: Callable[..., _EncoderT], *sources: str | None, 
     if loaded_files != files:
         _loaded[key] = (files, encoder_class(*sources, **options))
     _, encoder = _loaded[key]
-    for model in encoder.models:
-        stop_offloading(model)
+    stop_offloading(encoder.model)
     return encoder
 
 

@@ -6,7 +6,7 @@ import hashlib
 import os
 import sys
 from abc import abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -55,15 +55,17 @@ class ImageEncoder(Features):
     preprocess: Preprocessing
     weights_from: str | None = None
     """See `Reward.weights_from`."""
-    models: Sequence[torch.nn.Module] = ()
-    """See `Reward.models`."""
 
     def __init__(self, device: str, dtype: Dtype) -> None:
         """Create an empty cache. Subclasses set `model` and `preprocess`."""
         self._device = torch.device(device)
         self._dtype = parse_dtype(dtype)
-        self._image_embeddings: dict[bytes, torch.Tensor] = {}
-        self._image_batcher = _make_batcher("images")
+        self._image_cache = _EmbeddingCache("images")
+
+    @property
+    def models(self) -> Sequence[torch.nn.Module]:
+        """See `Reward.models`."""
+        return [self.model]
 
     @abstractmethod
     def _encode_images(self, pixels: torch.Tensor) -> torch.Tensor:
@@ -94,13 +96,12 @@ class ImageEncoder(Features):
     def _embed_batch(self, images: Sequence[torch.Tensor] | torch.Tensor) -> torch.Tensor:
         inputs = self.preprocess.stack(images, self._device)
 
-        def encode(indices: Sequence[int]) -> torch.Tensor:
-            pixels = torch.stack([inputs[index] for index in indices])
-            return _normalize(self._encode_images(pixels.to(self._device, self._dtype)))
+        def encode(rows: list[torch.Tensor]) -> torch.Tensor:
+            return self._encode_images(torch.stack(rows).to(self._device, self._dtype))
 
         # Hashing a large image would take longer than resizing it.
         keys = [hashlib.blake2b(pixels.tobytes()).digest() for pixels in inputs.cpu().numpy()]
-        return _embed_with_cache(self._image_embeddings, keys, encode, len(inputs), self._image_batcher)
+        return self._image_cache.embed(encode, list(inputs), keys, batch_size=len(inputs))
 
     def __call__(self, samples: Sequence[Sample], batch_size: int = 32) -> torch.Tensor:
         """Embed the images of samples. See `ImageEncoder.image_features`."""
@@ -128,8 +129,7 @@ class ClipEncoder(ImageEncoder):
     def __init__(self, device: str, dtype: Dtype) -> None:
         """Create empty caches for images and texts. See `ImageEncoder.__init__`."""
         super().__init__(device, dtype)
-        self._text_embeddings: dict[str, torch.Tensor] = {}
-        self._text_batcher = _make_batcher("texts")
+        self._text_cache = _EmbeddingCache("texts")
 
     @abstractmethod
     def _tokenize(self, texts: list[str]) -> torch.Tensor:
@@ -165,68 +165,46 @@ class ClipEncoder(ImageEncoder):
         Returns:
             L2-normalized embeddings, float32 [B, D] on the CPU.
         """
-
-        def encode(indices: Sequence[int]) -> torch.Tensor:
-            return _normalize(self._encode_texts([texts[index] for index in indices]))
-
-        return _embed_with_cache(self._text_embeddings, texts, encode, batch_size, self._text_batcher)
+        return self._text_cache.embed(self._encode_texts, texts, keys=texts, batch_size=batch_size)
 
 
-def _normalize(features: torch.Tensor) -> torch.Tensor:
-    return F.normalize(features.float(), dim=-1).cpu()
+class _EmbeddingCache:
+    """The embeddings of an encoder's images or texts, which `noun` names. Batches shrink if memory runs out."""
 
+    def __init__(self, noun: str) -> None:
+        self._embeddings: dict[Hashable, torch.Tensor] = {}
+        description = f"{noun} that a reward embeds at once (its option batch_size)"
+        remedy = "set `device: cpu` or a 16-bit `dtype` for the reward"
+        self._batcher = AdaptiveBatcher(sys.maxsize, description, remedy)
 
-def _make_batcher(inputs: str) -> AdaptiveBatcher:
-    """Return a batcher that limits the batch size of an encoder's callers only once memory has run out."""
-    description = f"{inputs} that a reward embeds at once (its option batch_size)"
-    return AdaptiveBatcher(sys.maxsize, description, "set `device: cpu` or a 16-bit `dtype` for the reward")
+    def embed(
+        self, encode: Callable[[list], torch.Tensor], inputs: Sequence, keys: Sequence[Hashable], batch_size: int
+    ) -> torch.Tensor:
+        """Return L2-normalized embeddings, float32 [B, D] on the CPU. `encode` gets the inputs with new keys."""
+        inputs_by_key = dict(zip(keys, inputs, strict=True))
 
+        def embed_batch(batch_keys: Sequence[Hashable]) -> list[torch.Tensor]:
+            embedding_BD = encode([inputs_by_key[key] for key in batch_keys])
+            return list(F.normalize(embedding_BD.float(), dim=-1).cpu())
 
-def _embed_with_cache(
-    cache: dict[Any, torch.Tensor],
-    keys: Sequence[Any],
-    encode: Callable[[Sequence[int]], torch.Tensor],
-    batch_size: int,
-    batcher: AdaptiveBatcher,
-) -> torch.Tensor:
-    """Return the embedding of each key, [B, D], and update the cache.
+        embeddings = {key: self._embeddings[key] for key in keys if key in self._embeddings}
+        missing_keys = [key for key in inputs_by_key if key not in embeddings]
+        for start in range(0, len(missing_keys), batch_size):
+            batch_keys = missing_keys[start : start + batch_size]
+            embeddings.update(zip(batch_keys, self._batcher.map(embed_batch, batch_keys), strict=True))
 
-    `encode` computes the embeddings that are not cached. It receives up to `batch_size` indices into `keys` at a time.
-    """
-    first_index: dict[Any, int] = {}
-    for index, key in enumerate(keys):
-        first_index.setdefault(key, index)
-    embeddings = {key: cache[key] for key in first_index if key in cache}
-    missing_keys = [key for key in first_index if key not in cache]
-    for start in range(0, len(missing_keys), batch_size):
-        batch_keys = missing_keys[start : start + batch_size]
-        batch_embeddings = batcher.map(lambda indices: list(encode(indices)), [first_index[key] for key in batch_keys])
-        embeddings.update(zip(batch_keys, batch_embeddings, strict=True))
-
-    cache.update(embeddings)
-    while len(cache) > MAX_CACHED_EMBEDDINGS:
-        oldest_key = next(iter(cache))
-        del cache[oldest_key]
-    return torch.stack([embeddings[key] for key in keys])
+        self._embeddings.update(embeddings)
+        while len(self._embeddings) > MAX_CACHED_EMBEDDINGS:
+            oldest_key = next(iter(self._embeddings))
+            del self._embeddings[oldest_key]
+        return torch.stack([embeddings[key] for key in keys])
 
 
 class OpenClipEncoder(ClipEncoder):
     """A CLIP or SigLIP model from open_clip, with the preprocessing of its configuration."""
 
     def __init__(self, model: str, pretrained: str | None, *, device: str, dtype: Dtype, resize: Resize | None) -> None:
-        """Load the model and its tokenizer.
-
-        Args:
-            model: an open_clip model name, `hf-hub:owner/name` or `local-dir:folder`.
-            pretrained: for a model name, one of its tags or a weights file.
-            device: device of the model.
-            dtype: dtype of the model's weights.
-            resize: how to resize images. If None, as in the model's configuration.
-
-        Raises:
-            ConfigError: the model name or the dtype is unknown, or the model's resize mode is not supported.
-            WeightsError: weights are missing or do not match the model.
-        """
+        """Load an open_clip name, `hf-hub:owner/name` or `local-dir:folder`. See `load_clip_encoder`."""
         super().__init__(device, dtype)
         _check_open_clip(model, pretrained)
         self.weights_from = f"{model} ({pretrained})" if pretrained else model
@@ -249,7 +227,6 @@ class OpenClipEncoder(ClipEncoder):
                 " transformers' format, or a hub id"
             ) from error
         self.model.requires_grad_(False)
-        self.models = [self.model]
         self._vocab_size = self.model.vocab_size
 
         config = cast(dict[str, Any], open_clip.get_model_preprocess_cfg(self.model))
@@ -282,19 +259,7 @@ class TransformersClipEncoder(ClipEncoder):
     """A CLIP or SigLIP model in transformers format, with the preprocessing of its image processor."""
 
     def __init__(self, model: str, *, processor: str | None, revision: str | None, device: str, dtype: Dtype) -> None:
-        """Load the model, its tokenizer and the settings of its image processor.
-
-        Args:
-            model: Hub ID or folder of the model.
-            processor: Hub ID or folder of the tokenizer and image processor. If None, they are loaded from `model`.
-            revision: branch, tag or commit, if `model` is a Hub ID.
-            device: device of the model.
-            dtype: dtype of the model's weights.
-
-        Raises:
-            ConfigError: the dtype is unknown, or the model type or its preprocessing is not supported.
-            WeightsError: weights are missing, or the tokenizer or image processor does not match the model.
-        """
+        """Load the model, its tokenizer and the settings of its image processor. See `load_clip_encoder`."""
         super().__init__(device, dtype)
         self._model_type = load_pretrained(AutoConfig, model, revision=revision).model_type
         if self._model_type == "siglip2":  # fixed-resolution SigLIP 2 models have the type siglip
@@ -307,7 +272,6 @@ class TransformersClipEncoder(ClipEncoder):
                 f"{model} is a {self._model_type} model, but this reward needs an image-text model: a CLIP or SigLIP"
             )
         self.model = load_model(AutoModel, model, revision=revision, device=device, dtype=dtype)
-        self.models = [self.model]
         self.weights_from = describe_source(model, revision=revision)
 
         processor_source = processor or model
@@ -349,20 +313,13 @@ class VisionEncoder(ImageEncoder):
     """A transformers or timm vision model, such as DINOv2, without its classification head."""
 
     def __init__(self, model: str, *, revision: str | None, device: str, dtype: Dtype) -> None:
-        """Load the model and the settings of its image processor.
-
-        Raises:
-            ConfigError: the dtype is unknown, the preprocessing is not supported, or the model has no embedding of the
-                whole image.
-            WeightsError: weights are missing or do not match the model.
-        """
+        """Load the model and the settings of its image processor. See `load_image_encoder`."""
         super().__init__(device, dtype)
         image_processor = load_pretrained(AutoImageProcessor, model, revision=revision)
         self.preprocess = read_processor(image_processor, model)
         self._model_type = load_pretrained(AutoConfig, model, revision=revision).model_type
         model_kwargs = CLS_TOKEN_MODELS.get(self._model_type, {})
         self.model = load_model(AutoModel, model, revision=revision, device=device, dtype=dtype, **model_kwargs)
-        self.models = [self.model]
         self.weights_from = describe_source(model, revision=revision)
         _ = self.width  # runs a forward pass, which raises if the model has no embedding of the whole image
 
@@ -425,7 +382,6 @@ class ContentStyleEncoder(StyleEncoder):
     def __init__(self, encoder: ImageEncoder, *, device: str, dtype: Dtype) -> None:
         """Share the model of another encoder. See `StyleEncoder.__init__`."""
         super().__init__(encoder, device=device, dtype=dtype)
-        self.models = encoder.models
         full = encoder.preprocess
         # Without a crop, because a voter has seen the whole image.
         self.preprocess = replace(full, height=full.height // 2, width=full.width // 2, resize="squash", resize_to=None)

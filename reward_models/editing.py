@@ -16,7 +16,6 @@ import torch
 import torch.nn.functional as F
 
 from raftdiff.config.schema import Dtype, PositiveInt
-from raftdiff.core.errors import DataError
 from raftdiff.core.reward import PromptRequirement
 from raftdiff.core.types import Prompt, Sample
 
@@ -61,11 +60,7 @@ class InputSimilarityReward(EncoderReward[ImageEncoder]):
         self._batch_size = batch_size
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Score each sample, from -1 to 1. See `Reward.score`.
-
-        Raises:
-            DataError: a prompt has no input image `image`.
-        """
+        """Score each sample, from -1 to 1. See `Reward.score`."""
         after_BD, before_BD = _embed_edited_and_input(samples, self.encoder, self._batch_size)
         return (after_BD * before_BD).sum(dim=-1)  # the embeddings have unit length
 
@@ -121,18 +116,16 @@ class ClipDirectionalReward(EncoderReward[ClipEncoder]):
         before, after = options["before"], options["after"]
 
         def is_met(prompt: Prompt) -> bool:
-            return bool(prompt.input_images.get("image") and get_column(prompt, before) and get_column(prompt, after))
+            captions = [get_column(prompt, before), get_column(prompt, after)]
+            has_captions = all(isinstance(caption, str) and caption for caption in captions)
+            return has_captions and bool(prompt.input_images.get("image"))
 
         return require(f"the input image `image` and the columns `{before}` and `{after}`", is_met)
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Score each sample, from -1 to 1, or 0 if the image or the caption is unchanged. See `Reward.score`.
-
-        Raises:
-            DataError: a prompt has no input image `image`, or a caption is missing.
-        """
-        captions_after = [_get_caption(sample, self._after_column) for sample in samples]
-        captions_before = [_get_caption(sample, self._before_column) for sample in samples]
+        """Score each sample, from -1 to 1, or 0 if the image or the caption is unchanged. See `Reward.score`."""
+        captions_after = [get_column(sample.prompt, self._after_column) for sample in samples]
+        captions_before = [get_column(sample.prompt, self._before_column) for sample in samples]
         image_after_BD, image_before_BD = _embed_edited_and_input(samples, self.encoder, self._batch_size)
         text_features = self.encoder.text_features(captions_after + captions_before, batch_size=self._batch_size)
         text_after_BD, text_before_BD = text_features.chunk(2)
@@ -146,13 +139,3 @@ def _embed_edited_and_input(
     edited_images = [outputs.get_pixels(sample) for sample in samples]
     input_images = [outputs.get_input_pixels(sample) for sample in samples]
     return encoder.image_features(edited_images + input_images, batch_size=batch_size).chunk(2)
-
-
-def _get_caption(sample: Sample, column: str) -> str:
-    caption = get_column(sample.prompt, column)
-    if not isinstance(caption, str):
-        raise DataError(
-            f"the prompt {sample.prompt.text[:40]!r} has no {column!r}: clip-directional needs the captions of the"
-            " image before and after the edit as columns of the prompt file; see its options `before` and `after`"
-        )
-    return caption

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import numpy as np
 import torch
 from PIL import Image
 
 from raftdiff.core.errors import DataError
-from raftdiff.core.types import InputImage, Sample
-from raftdiff.data.images import to_tensor as to_pixels
-from raftdiff.data.input_images import open_input_image
+from raftdiff.core.types import Sample
+from raftdiff.data.input_images import read_input_image
 
 from .requirements import get_column
 
@@ -40,21 +37,6 @@ def to_pil(sample: Sample) -> Image.Image:
     return Image.fromarray(to_array(sample))
 
 
-def get_input_images(sample: Sample, arguments: Sequence[str]) -> list[Image.Image]:
-    """Load the input images of the sample's prompt.
-
-    Raises:
-        DataError: the prompt has no image for an argument, or a file cannot be read.
-    """
-    prompt = sample.prompt
-    input_images: list[InputImage] = []
-    for name in arguments:
-        if not prompt.input_images.get(name):
-            raise DataError(f"the prompt {prompt.text[:40]!r} has no input image `{name}`, which this reward needs")
-        input_images.extend(prompt.input_images[name])
-    return [open_input_image(input_image) for input_image in input_images]
-
-
 def get_input_pixels(sample: Sample) -> torch.Tensor:
     """Load the input image `image` of the sample's prompt as a tensor.
 
@@ -62,14 +44,14 @@ def get_input_pixels(sample: Sample) -> torch.Tensor:
         uint8 [3, height, width].
 
     Raises:
-        DataError: the prompt does not have exactly one.
+        DataError: the prompt has several, or the file cannot be read.
     """
-    images = get_input_images(sample, ["image"])
+    images = sample.prompt.input_images["image"]
     if len(images) > 1:
         raise DataError(
             f"the prompt {sample.prompt.text[:40]!r} has several input images `image`; this reward needs one"
         )
-    return to_pixels(images[0])
+    return read_input_image(images[0])
 
 
 def get_text(sample: Sample) -> str:
@@ -84,22 +66,9 @@ def get_text(sample: Sample) -> str:
 
 
 def get_references(sample: Sample, key: str) -> list[str]:
-    """Return the reference texts of the sample's prompt.
-
-    Args:
-        sample: any sample.
-        key: the column of the prompt file that contains a reference or a list of references.
-
-    Raises:
-        DataError: the prompt has no such column.
-    """
+    """Return the reference, or the list of references, in the column `key` of the sample's prompt."""
     value = get_column(sample.prompt, key)
-    if value is None:
-        columns = ", ".join(sorted(sample.prompt.metadata)) or "nothing"
-        raise DataError(
-            f"the prompt {sample.prompt.text[:40]!r} has no {key!r} (it has {columns}); set `key` to the column of the"
-            " prompt file that contains the answer"
-        )
+    assert value is not None, f"the reward's requirement must include the column {key!r}"
     if isinstance(value, list | tuple):
         return [str(reference) for reference in value]
     return [str(value)]

@@ -56,21 +56,13 @@ ColorClassifier = Callable[[Sequence[torch.Tensor], str], list[str]]
 """A function from boxes and their class name to the color of the object in each box."""
 
 
-def _lists_objects(prompt: Prompt) -> bool:
-    """Return whether a prompt has objects to look for. Raises DataError if they are malformed."""
-    if not get_column(prompt, "include") and not get_column(prompt, "exclude"):
-        return False
-    parse_requirements(prompt)
-    return True
-
-
 class GenEvalReward(SampleReward):
     """Fraction of the prompt's objects, counts, colors and positions that the image gets right (GenEval)."""
 
     name = "geneval"
     meaning = FOLLOWS_PROMPTS
     modality: Modality = "image"
-    requirement = require("the column `include` or `exclude`", _lists_objects)
+    requirement = require("the column `include` or `exclude`", lambda prompt: any(parse_requirements(prompt)))
 
     def __init__(
         self,
@@ -117,11 +109,7 @@ class GenEvalReward(SampleReward):
         return list_encoder_sizes(options["detector"], options["model"])
 
     def score_sample(self, sample: Sample) -> float:
-        """Return the fraction of requirements that are met, or 0 or 1 with `strict`. See `SampleReward.score_sample`.
-
-        Raises:
-            DataError: the prompt has no valid requirements.
-        """
+        """Return the fraction of requirements met, or 0 or 1 with `strict`. See `SampleReward.score_sample`."""
         include, exclude = parse_requirements(sample.prompt)
         image = outputs.get_pixels(sample)
         class_names = sorted({requirement.name for requirement in include + exclude})
@@ -173,7 +161,7 @@ def parse_requirements(prompt: Prompt) -> tuple[list[Requirement], list[Requirem
     """Parse the requirements of a prompt.
 
     Raises:
-        DataError: there are no requirements, or they are not in the benchmark's format.
+        DataError: they are not in the benchmark's format.
     """
     where = f"the prompt {prompt.text[:40]!r}"
     try:
@@ -181,11 +169,6 @@ def parse_requirements(prompt: Prompt) -> tuple[list[Requirement], list[Requirem
         exclude = validate_type(get_column(prompt, "exclude") or [], list[Requirement], where)
     except ConfigError as error:
         raise DataError(f"{error}; the format is that of GenEval's evaluation_metadata.jsonl") from None
-    if not include and not exclude:
-        raise DataError(
-            f"{where} has no objects to look for: geneval needs a prompt file with the column `include`, as in the"
-            " benchmark's evaluation_metadata.jsonl"
-        )
     for index, requirement in enumerate(include):
         if requirement.position and requirement.position[1] >= index:
             raise DataError(f"{where}: the position of {requirement.name!r} must refer to an earlier object")

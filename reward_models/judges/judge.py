@@ -347,23 +347,6 @@ def _serialize(item: Sample | Principle) -> bytes:
     return prompt_digest + "".join(image_hashes).encode() + output
 
 
-def build_image_question(sample: Sample, text: str, inputs: Sequence[str], answers: tuple[str, ...] = ()) -> Question:
-    """Build a custom question about a generated image.
-
-    Args:
-        sample: a sample with an image.
-        text: the question, in which `{prompt}` is replaced by the prompt.
-        inputs: the names of the prompt's input images to show, such as `image` for edits.
-        answers: the valid answers. Empty for a free-form answer.
-
-    Returns:
-        A question without a system prompt that shows the input images, the generated image and the text, in this order.
-    """
-    images = (*outputs.get_input_images(sample, inputs), outputs.to_pil(sample))
-    text = text.replace("{prompt}", sample.prompt.text)
-    return Question(system_prompt="", content=(*images, text), answers=answers)
-
-
 def build_judge(name: str, options: Mapping[str, Json], *, device: str | None = None) -> Judge:
     """Build a registered judge.
 

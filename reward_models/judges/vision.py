@@ -18,18 +18,44 @@ from raftdiff.config.schema import PositiveInt
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import PromptRequirement, Reward
 from raftdiff.core.types import Json, Modality, Sample
+from raftdiff.data.input_images import open_input_image
+from raftdiff.reward_models.outputs import to_pil
 from raftdiff.reward_models.requirements import require_input_images
 
-from .judge import build_image_question, build_model_judge
+from .judge import ModelJudge, Question, build_model_judge
 
 DEFAULT_QUESTION = 'Does this figure show "{prompt}"? Please answer yes or no.'
 
 
-class VqaScoreReward(Reward):
+class _QuestionReward(Reward):
+    """Base class of rewards that show a model the input images `inputs`, the generated image and a question."""
+
+    modality: Modality = "image"
+
+    def __init__(self, judge: ModelJudge, question: str, inputs: Sequence[str]) -> None:
+        self._judge = judge
+        self._question = question
+        self._inputs = inputs
+        self.requirement = require_input_images(*inputs)
+        self.weights_from = judge.weights_from
+        self.models = judge.models
+        self.is_remote = judge.is_remote
+
+    @classmethod
+    def get_requirement(cls, options: Mapping[str, Any]) -> PromptRequirement | None:
+        """Require the input images `inputs`. See `Reward.get_requirement`."""
+        return require_input_images(*options["inputs"])
+
+    def _build_question(self, sample: Sample, answers: tuple[str, ...] = ()) -> Question:
+        inputs = [open_input_image(image) for name in self._inputs for image in sample.prompt.input_images[name]]
+        text = self._question.replace("{prompt}", sample.prompt.text)
+        return Question(system_prompt="", content=(*inputs, to_pil(sample), text), answers=answers)
+
+
+class VqaScoreReward(_QuestionReward):
     """The probability that a vision-language model answers yes when asked whether the image shows the prompt."""
 
     name = "vqa-score"
-    modality: Modality = "image"
 
     def __init__(
         self,
@@ -55,18 +81,7 @@ class VqaScoreReward(Reward):
         """
         if "{prompt}" not in question:
             raise ConfigError(f"the question of vqa-score must contain {{prompt}}, but is {question!r}")
-        self._question = question
-        self._inputs = inputs
-        self.requirement = self.get_requirement({"inputs": inputs})
-        self._judge = build_model_judge(judge, options, device=device, needed_by=self.name)
-        self.weights_from = self._judge.weights_from
-        self.models = self._judge.models
-        self.is_remote = self._judge.is_remote
-
-    @classmethod
-    def get_requirement(cls, options: Mapping[str, Any]) -> PromptRequirement | None:
-        """Require the input images `inputs`. See `Reward.get_requirement`."""
-        return require_input_images(*options["inputs"])
+        super().__init__(build_model_judge(judge, options, device=device, needed_by=self.name), question, inputs)
 
     def probe_server(self) -> None:
         """Probe the server of the model that answers. See `Reward.probe_server`."""
@@ -74,16 +89,14 @@ class VqaScoreReward(Reward):
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Compute the probability of `Yes` or `yes`, float32 [B], or NaN without an answer. See `Reward.score`."""
-        questions = [build_image_question(sample, self._question, self._inputs, ("Yes", "No")) for sample in samples]
-        answers = self._judge.ask(questions)
+        answers = self._judge.ask([self._build_question(sample, ("Yes", "No")) for sample in samples])
         return torch.tensor([math.nan if answer is None else math.exp(answer["Yes"]) for answer in answers])
 
 
-class WrittenScoreReward(Reward):
+class WrittenScoreReward(_QuestionReward):
     """The score that a vision-language model writes at the end of its assessment, as UnifiedReward does."""
 
     name = "written-score"
-    modality: Modality = "image"
 
     def __init__(
         self,
@@ -117,24 +130,15 @@ class WrittenScoreReward(Reward):
             WeightsError: the model is missing.
         """
         try:
-            self._question = Path(question).expanduser().read_text(encoding="utf-8")
+            text = Path(question).expanduser().read_text(encoding="utf-8")
             self._pattern = re.compile(pattern)
         except (OSError, UnicodeDecodeError, re.error) as error:
             raise ConfigError(f"written-score cannot use its question or pattern: {error}") from error
-        if "{prompt}" not in self._question or self._pattern.groups != 1:
+        if "{prompt}" not in text or self._pattern.groups != 1:
             raise ConfigError("written-score needs {prompt} in the file `question`, and one group in `pattern`")
-        self._judge = build_model_judge(judge, {"model": str(model), **options}, device=device, needed_by=self.name)
+        options = {"model": str(model), **options}
+        super().__init__(build_model_judge(judge, options, device=device, needed_by=self.name), text, inputs)
         self._max_new_tokens = max_new_tokens
-        self._inputs = inputs
-        self.requirement = self.get_requirement({"inputs": inputs})
-        self.weights_from = self._judge.weights_from
-        self.models = self._judge.models
-        self.is_remote = self._judge.is_remote
-
-    @classmethod
-    def get_requirement(cls, options: Mapping[str, Any]) -> PromptRequirement | None:
-        """Require the input images `inputs`. See `Reward.get_requirement`."""
-        return require_input_images(*options["inputs"])
 
     def probe_server(self) -> None:
         """Probe the server of the model that answers. See `Reward.probe_server`."""
@@ -142,7 +146,7 @@ class WrittenScoreReward(Reward):
 
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
         """Parse the score from each assessment, float32 [B], or NaN if there is none. See `Reward.score`."""
-        questions = [build_image_question(sample, self._question, self._inputs) for sample in samples]
+        questions = [self._build_question(sample) for sample in samples]
         scores = []
         for assessment in self._judge.write(questions, self._max_new_tokens):
             matches = self._pattern.findall(assessment or "")

@@ -35,9 +35,5 @@ class ChrfReward(SampleReward):
         return require_columns(options["key"])
 
     def score_sample(self, sample: Sample) -> float:
-        """Return chrF, from 0 to 100. See `SampleReward.score_sample`.
-
-        Raises:
-            DataError: the prompt has no reference.
-        """
+        """Return chrF, from 0 to 100. See `SampleReward.score_sample`."""
         return self._metric.sentence_score(get_text(sample), get_references(sample, self._key)).score

@@ -133,11 +133,7 @@ class ExactMatchReward(SampleReward):
         return require_columns(options["key"])
 
     def score_sample(self, sample: Sample) -> float:
-        """Return 1 if the text equals an answer, otherwise 0. See `SampleReward.score_sample`.
-
-        Raises:
-            DataError: the prompt has no answer.
-        """
+        """Return 1 if the text equals an answer, otherwise 0. See `SampleReward.score_sample`."""
         text = self._normalize(get_text(sample))
         answers = [self._normalize(answer) for answer in get_references(sample, self._key)]
         return text in answers

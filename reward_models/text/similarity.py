@@ -71,11 +71,7 @@ class SimilarityReward(Reward):
 
     @torch.no_grad()
     def score(self, samples: Sequence[Sample]) -> torch.Tensor:
-        """Score each sample, from -1 to 1. See `Reward.score`.
-
-        Raises:
-            DataError: a prompt has no column `key`.
-        """
+        """Score each sample, from -1 to 1. See `Reward.score`."""
         comparisons = []
         unique_texts = set()
         for sample in samples:

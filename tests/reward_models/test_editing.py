@@ -13,13 +13,14 @@ import torch
 from PIL import Image
 from transformers import BitImageProcessorPil, Dinov2Model
 
-from raftdiff.core.errors import DataError
+from raftdiff.core.errors import ScoringError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.input_images import store_input_image
 from raftdiff.principles import load_principles
 from raftdiff.reward_models.editing import ClipDirectionalReward, InputSimilarityReward
 from raftdiff.reward_models.judges.judge import build_grade_question, build_pair_question
 from raftdiff.reward_models.outputs import to_pil
+from raftdiff.reward_models.scoring import score_and_classify
 from raftdiff.shapes import WEIGHTS_DIR
 from raftdiff.shapes.captions import parse_caption
 from raftdiff.shapes.scenes import random_scene, render
@@ -80,13 +81,14 @@ def test_directional_similarity_is_cosine_of_changes(edited_sample):
     assert scores.tolist() == pytest.approx([expected, 0], abs=1e-5) and expected > 0.2
 
 
-def test_prompt_without_required_fields_is_reported(dino, edited_sample):
+def test_prompt_without_required_fields_is_not_scored(dino, edited_sample):
     bare = replace(edited_sample, prompt=Prompt(text="make it blue"))
-    with pytest.raises(DataError, match="'make it blue' has no input image `image`"):
-        InputSimilarityReward(dino).score([bare])
-    uncaptioned = replace(edited_sample, prompt=replace(edited_sample.prompt, metadata={}))
-    with pytest.raises(DataError, match="has no 'edited_prompt': clip-directional needs the captions"):
-        ClipDirectionalReward("shapes").score([uncaptioned])
+    with pytest.raises(ScoringError, match="it needs the input image `image`"):
+        score_and_classify([bare], InputSimilarityReward(dino), require_any=True)
+    for metadata in ({}, {"original_prompt": "a circle", "edited_prompt": 3}):
+        uncaptioned = replace(edited_sample, prompt=replace(edited_sample.prompt, metadata=metadata))
+        with pytest.raises(ScoringError, match="the columns `original_prompt` and `edited_prompt`"):
+            score_and_classify([uncaptioned], ClipDirectionalReward("shapes"), require_any=True)
 
 
 def test_judge_gets_input_image_before_edits(edited_sample):

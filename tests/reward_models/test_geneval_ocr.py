@@ -77,7 +77,6 @@ def test_geneval_checks_color_of_most_confident_detections(colors, is_red):
 @pytest.mark.parametrize(
     ("metadata", "message"),
     [
-        ({}, "has no objects to look for: geneval needs a prompt file with the column `include`"),
         ({"include": [{"count": 1}]}, "class.*evaluation_metadata.jsonl"),
         ({"include": [{"class": "cup", "position": ["near", 0]}]}, "'left of', 'right of', 'above' or 'below'"),
         ({"include": [{"class": "cup", "position": ["above", 0]}]}, "must refer to an earlier object"),

@@ -99,11 +99,9 @@ class TestExactMatch:
         judged = [sample("a  dog", gold=["dog", "a dog"]), sample("a cat", gold=["dog", "a dog"])]
         assert ExactMatchReward("gold").score(judged).tolist() == [1, 0]
 
-    def test_missing_answer_fails_with_reason(self):
+    def test_prompt_without_answer_is_not_scored(self):
         judged = [sample("4", answer="4", source="x"), sample("4", source="x", id="0000-01")]
-        with pytest.raises(DataError, match="the prompt 'say' has no 'answer' .it has source.; set `key`"):
-            ExactMatchReward().score(judged)
-        assert score_in_batches(judged, ExactMatchReward(), max_failed=0.5).isnan().tolist() == [False, True]
+        assert score_in_batches(judged, ExactMatchReward(), max_failed=0.0).isnan().tolist() == [False, True]
 
 
 class TestSentiment:

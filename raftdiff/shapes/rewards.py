@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from raftdiff.core.errors import ConfigError
+from raftdiff.core.fields import UnitInterval
 from raftdiff.core.reward import FOLLOWS_PROMPTS, SampleReward
 from raftdiff.core.suggestions import suggest_name
 from raftdiff.core.types import Modality, Prompt, Sample
@@ -149,15 +150,9 @@ class OracleJudge(Judge):
             fraction of grades that are random.
         position_bias: the fraction of questions in which the sample shown first is preferred.
         seed: errors depend only on it and on the question, so a repeated question gets the same answer.
-
-    Raises:
-        ConfigError: a rate is not between 0 and 1.
     """
 
-    def __init__(self, *, noise: float = 0.0, position_bias: float = 0.0, seed: int = 0) -> None:
-        for name, rate in (("noise", noise), ("position_bias", position_bias)):
-            if not 0 <= rate <= 1:
-                raise ConfigError(f"{name} of the judge `oracle` is {rate}; use a fraction from 0 to 1")
+    def __init__(self, *, noise: UnitInterval = 0.0, position_bias: UnitInterval = 0.0, seed: int = 0) -> None:
         self._noise = noise
         self._position_bias = position_bias
         self._uniform = partial(_hash_to_uniform, str(seed))

@@ -16,12 +16,9 @@ from rapidfuzz.distance import Levenshtein
 from rapidocr import RapidOCR
 
 from raftdiff.core.reward import SampleReward
-from raftdiff.core.suggestions import check_choice
 from raftdiff.core.types import Modality, Sample
 from raftdiff.reward_models import outputs
 from raftdiff.reward_models.requirements import require
-
-OcrRule = Literal["words", "flow-grpo"]
 
 MAX_EXTRA_TEXT_PENALTY = 0.2  # small, because a scene may have other signs
 MIN_UPSIDE_DOWN_CONFIDENCE = 0.95  # the angle classifier is less sure of symmetric words, such as NOON
@@ -43,16 +40,12 @@ class OcrReward(SampleReward):
     modality: Modality = "image"
     requirement = require("text in double quotes", lambda prompt: bool(find_quotes(prompt.text)))
 
-    def __init__(self, *, rule: OcrRule = "words") -> None:
+    def __init__(self, *, rule: Literal["words", "flow-grpo"] = "words") -> None:
         """Load the models that the RapidOCR package includes. They run on the CPU.
 
         Args:
             rule: `words` for `word_similarity`, or `flow-grpo` for the published `edit_similarity` of the first quote.
-
-        Raises:
-            ConfigError: the rule is unknown.
         """
-        check_choice("rule of the ocr reward", rule, OcrRule)
         self._rule = rule
         self._ocr: Any = RapidOCR(params={"Global.log_level": "error"})
 

@@ -18,7 +18,7 @@ from transformers import AutoModelForSequenceClassification
 from raftdiff.config.schema import Dtype, PositiveInt
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import Reward
-from raftdiff.core.suggestions import check_choice, suggest_name
+from raftdiff.core.suggestions import suggest_name
 from raftdiff.core.types import Modality, Sample, pad_rows
 from raftdiff.data.chat_template import ChatTemplate
 from raftdiff.reward_models.outputs import get_text
@@ -69,7 +69,7 @@ class RewardModel(Reward):
             batch_size: maximum number of samples in a forward pass.
 
         Raises:
-            ConfigError: the layout, label or dtype is unknown; `label` is missing for a model with several labels; or
+            ConfigError: the label or the dtype is unknown; `label` is missing for a model with several labels; or
                 `hypothesis` is given with `label`, with `layout`, or for a model that is not an NLI model.
             WeightsError: the model is missing or has no trained head.
         """
@@ -92,7 +92,6 @@ class RewardModel(Reward):
             source, vocab_size=text_config.vocab_size, revision=revision, truncation_side="left"
         )
         self._layout = layout or _get_default_layout(self._tokenizer)
-        check_choice("layout of the reward model", self._layout, Layout)
         if self._layout == "chat" and not self._tokenizer.chat_template:
             raise ConfigError(
                 f"layout of the reward model is 'chat', but the tokenizer of {source} has no chat template"

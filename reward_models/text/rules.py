@@ -7,13 +7,11 @@ from collections.abc import Mapping
 from typing import Any, Literal
 
 from raftdiff.core.errors import ConfigError
+from raftdiff.core.fields import PositiveInt
 from raftdiff.core.reward import PromptRequirement, SampleReward
-from raftdiff.core.suggestions import check_choice
 from raftdiff.core.types import Modality, Sample
 from raftdiff.reward_models.outputs import get_references, get_text
 from raftdiff.reward_models.requirements import require_columns
-
-LengthUnit = Literal["words", "characters"]
 
 
 class LengthReward(SampleReward):
@@ -23,7 +21,7 @@ class LengthReward(SampleReward):
     modality: Modality = "text"
     is_statistic = True
 
-    def __init__(self, *, target: int | None = None, unit: LengthUnit = "words") -> None:
+    def __init__(self, *, target: int | None = None, unit: Literal["words", "characters"] = "words") -> None:
         """Set the target length.
 
         Args:
@@ -31,9 +29,8 @@ class LengthReward(SampleReward):
             unit: `characters`, or `words`, which are separated by whitespace.
 
         Raises:
-            ConfigError: the unit is unknown, or the target is negative.
+            ConfigError: the target is negative.
         """
-        check_choice("unit of the length reward", unit, LengthUnit)
         if target is not None and target < 0:
             raise ConfigError(f"target of the length reward is {target}; use 0 or more, or none to penalize length")
         self._target = target or 0
@@ -56,17 +53,12 @@ class RepetitionReward(SampleReward):
     name = "repetition"
     modality: Modality = "text"
 
-    def __init__(self, *, n: int = 4) -> None:
+    def __init__(self, *, n: PositiveInt = 4) -> None:
         """Set the size of the n-grams.
 
         Args:
             n: number of words in an n-gram.
-
-        Raises:
-            ConfigError: `n` is less than 1.
         """
-        if n < 1:
-            raise ConfigError(f"n of the repetition reward is {n}; use 1 or more words")
         self._n = n
 
     def score_sample(self, sample: Sample) -> float:

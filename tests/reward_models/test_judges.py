@@ -650,7 +650,10 @@ def test_missing_answer_is_nan_and_counted(tmp_path):
         ({"principle": "text/detail", "judge": "orakle"}, "unknown judge 'orakle'; did you mean 'oracle'?"),
         ({"principle": "text/detail"}, "the judge 'endpoint' needs the option 'model'"),
         ({"principle": "text/detail", "judge": "oracle", "nois": 0.1}, "has no option 'nois'; did you mean 'noise'?"),
-        ({"principle": "text/detail", "judge": "oracle", "noise": 2}, "noise of the judge `oracle` is 2"),
+        (
+            {"principle": "text/detail", "judge": "oracle", "noise": 2},
+            "'noise': Input should be less than or equal to 1",
+        ),
         ({"principle": "text/detail", "model": "m", "retries": "x"}, "the judge 'endpoint': retries: Input"),
         ({"principle": "text/detail", "model": "m", "price": [1]}, "the judge 'endpoint': price.1: Field"),
     ],

@@ -61,8 +61,8 @@ class TestLength:
 
     @pytest.mark.parametrize("options", [{"unit": "tokens"}, {"target": -1}])
     def test_settings_out_of_range_are_rejected(self, options):
-        with pytest.raises(ConfigError, match=f"{next(iter(options))} of the length reward is"):
-            LengthReward(**options)
+        with pytest.raises(ConfigError, match=next(iter(options))):
+            build_reward(RewardConfig(name="length", options=options))
 
 
 class TestRepetition:
@@ -74,8 +74,8 @@ class TestRepetition:
         )
 
     def test_n_must_be_number_of_words(self):
-        with pytest.raises(ConfigError, match="n of the repetition reward is 0"):
-            RepetitionReward(n=0)
+        with pytest.raises(ConfigError, match="'n': Input should be greater than or equal to 1"):
+            build_reward(RewardConfig(name="repetition", options={"n": 0}))
 
 
 class TestRegex:
@@ -327,7 +327,7 @@ class TestRewardModel:
         [
             ({"model": "./nowhere"}, WeightsError, "no model at ./nowhere: it is neither a folder nor a hub id"),
             ({"model": "some/reward-model-that-is-not-here"}, WeightsError, "cannot load .* from some/reward-model"),
-            ({"layout": "poem"}, ConfigError, "layout of the reward model is 'poem' .choose from chat, pair"),
+            ({"layout": "poem"}, ConfigError, "'layout': Input should be 'chat', 'pair'"),
             ({"layout": "chat"}, ConfigError, "has no chat template"),
             ({"label": "good"}, ConfigError, "has a single output, which is the reward: remove `label`"),
             ({"dtype": "int8"}, ConfigError, "'int8' .choose from fp32"),
@@ -335,7 +335,7 @@ class TestRewardModel:
     )
     def test_invalid_options_are_rejected(self, encoder, options, error, words):
         with pytest.raises(error, match=words) as raised:
-            RewardModel(**{"model": encoder} | options)
+            build_reward(RewardConfig(name="reward-model", options={"model": str(encoder)} | options))
         assert "\n" not in str(raised.value)
 
     def test_has_gradients(self, decoder):

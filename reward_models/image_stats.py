@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import io
 from collections.abc import Mapping, Sequence
-from typing import Literal
 
 import torch
 
@@ -76,7 +75,7 @@ class JpegReward(SampleReward):
     modality: Modality = "image"
     is_statistic = True
 
-    def __init__(self, *, quality: int = 95, sign: Literal[-1, 1] = -1) -> None:
+    def __init__(self, *, quality: int = 95, sign: int = -1) -> None:
         """Set the quality and the sign.
 
         Args:

@@ -351,7 +351,7 @@ class TestJpeg:
     @pytest.mark.parametrize("options", [{"sign": 0}, {"quality": 0}, {"quality": 101}])
     def test_settings_out_of_range_are_rejected(self, options):
         with pytest.raises(ConfigError, match=f"{next(iter(options))} of the JPEG reward is"):
-            JpegReward(**options)
+            build_reward(RewardConfig(name="jpeg", options=options))
 
 
 class TestImageStats:

@@ -110,7 +110,7 @@ def check_each_prompt_has_reward(requirements: Requirements, prompts: Sequence[P
 
 def check_any_prompt_has_reward(requirements: Requirements, prompts: Sequence[Prompt], noun: str) -> None:
     """Raise DataError if none of the rewards applies to any prompt. The message calls the prompts `noun`."""
-    if prompts and all(find_inapplicable(requirement, prompts).all() for requirement in requirements.values()):
+    if prompts and _find_unrewarded(requirements, prompts).all():
         columns = list_columns(prompts)
         found = f" (their columns are {short_repr(columns)})" if columns else ""
         raise DataError(

@@ -86,7 +86,6 @@ def score_samples(
     rewards: Sequence[WeightedReward],
     *,
     combine: CombineMethod = "standardized",
-    batch_size: int = 32,
     max_failed: float | None = 0.25,
 ) -> list[ScoredSample]:
     """Score samples with each reward in this process, and combine the rewards. Nothing is stored.
@@ -95,7 +94,6 @@ def score_samples(
         samples: the samples of one round.
         rewards: the rewards with their weights.
         combine: how to combine the rewards.
-        batch_size: the number of samples for each call of a reward.
         max_failed: the fraction of the valid samples, in [0, 1], on which each reward may fail. With None, failures
             are neither limited nor logged.
 
@@ -104,13 +102,13 @@ def score_samples(
         ScoringError: a reward failed on more samples than `max_failed` allows.
     """
     weights = check_rewards(rewards)
-    values = compute_scores(samples, rewards, batch_size=batch_size, max_failed=max_failed)
+    values = compute_scores(samples, rewards, max_failed=max_failed)
     combination = RewardCombination(weights=weights, method=combine)
     return combine_rewards(samples, values, combination, mask_inapplicable(samples, rewards))
 
 
 def compute_scores(
-    samples: Sequence[Sample], rewards: Sequence[WeightedReward], *, batch_size: int, max_failed: float | None
+    samples: Sequence[Sample], rewards: Sequence[WeightedReward], *, batch_size: int = 32, max_failed: float | None
 ) -> dict[str, torch.Tensor]:
     """Return the result of `score_in_batches` for each reward by its name."""
     values = {}

@@ -84,13 +84,10 @@ class AnswerCache:
         Returns:
             The stored value, or None if it is missing or not JSON.
         """
-        rows = self._execute("read", "select answer from answers where key = ?", key)
-        if not rows:
-            return None
-        try:
-            return json.loads(rows[0][0])
-        except (ValueError, TypeError, RecursionError):
-            return None
+        for (stored,) in self._execute("read", "select answer from answers where key = ?", key):
+            with suppress(ValueError, TypeError, RecursionError):
+                return json.loads(stored)
+        return None
 
     def put(self, key: str, answer: Json) -> None:
         """Store the answer to a request.

@@ -27,7 +27,7 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.registry import JUDGES, validate_options
 from raftdiff.core.reward import Reward
 from raftdiff.core.types import Json, Sample
-from raftdiff.data.input_images import open_input_image
+from raftdiff.data.input_images import list_input_images, open_input_image
 from raftdiff.principles import Principle, load_principles
 from raftdiff.reward_models import outputs
 
@@ -291,7 +291,7 @@ def _build_question(
     contain. Unlike random delimiters, they are the same each time, so that the cache recognizes a question.
     """
     digests = [content_hash(sample) for sample in samples.values()]
-    digests.append(content_hash(principle))
+    digests.append(hashlib.blake2b(principle.model_dump_json().encode()).digest())
     nonce = hashlib.blake2b(b"".join(digests), digest_size=12).hexdigest()
 
     def delimit(text: str) -> str:
@@ -327,24 +327,12 @@ def _get_sample_noun(principle: Principle) -> str:
     return "picture" if principle.modality == "image" else "answer"
 
 
-def content_hash(item: Sample | Principle) -> bytes:
-    """Hash everything that a judge can see of a sample or a principle.
-
-    Returns:
-        A BLAKE2b digest of 64 bytes.
-    """
-    return hashlib.blake2b(_serialize(item)).digest()
-
-
-def _serialize(item: Sample | Principle) -> bytes:
-    if isinstance(item, Principle):
-        return item.model_dump_json().encode()
-    output = outputs.get_text(item).encode() if item.image is None else outputs.to_array(item).tobytes()
-    prompt_digest = hashlib.blake2b(item.prompt.text.encode()).digest()
-    image_hashes: list[str] = []
-    for input_images in item.prompt.input_images.values():
-        image_hashes.extend(image.sha256 for image in input_images)
-    return prompt_digest + "".join(image_hashes).encode() + output
+def content_hash(sample: Sample) -> bytes:
+    """Hash everything that a judge can see of a sample, to a BLAKE2b digest of 64 bytes."""
+    output = outputs.get_text(sample).encode() if sample.image is None else outputs.to_array(sample).tobytes()
+    prompt_digest = hashlib.blake2b(sample.prompt.text.encode()).digest()
+    image_hashes = "".join(image.sha256 for image in list_input_images(sample.prompt))
+    return hashlib.blake2b(prompt_digest + image_hashes.encode() + output).digest()
 
 
 def build_judge(name: str, options: Mapping[str, Json], *, device: str | None = None) -> Judge:

@@ -115,16 +115,6 @@ def open_input_image(image: InputImage) -> Image.Image:
     return decode_image(str(image.file), read_image_bytes(image))
 
 
-def check_mask(image: InputImage) -> None:
-    """Check that an inpainting mask selects something. White marks the area to paint.
-
-    Raises:
-        DataError: it is black everywhere, or cannot be read.
-    """
-    if not read_input_image(image).any():
-        raise DataError(f"{image.file}: the mask is black everywhere, but white marks what to paint: invert it")
-
-
 def _make_input_image(data: bytes, file: Path, where: str) -> InputImage:
     return InputImage(file=file, sha256=hashlib.sha256(data).hexdigest(), size=read_image_size(where, data))
 
@@ -170,5 +160,5 @@ def _check_inpainting_mask(prompt: Prompt, *, check_content: bool) -> None:
             f"the prompt {truncate(prompt.text)!r}: its image has {image_width}x{image_height} pixels and its mask "
             f"{mask_width}x{mask_height}; give them the same size"
         )
-    if check_content:
-        check_mask(mask)
+    if check_content and not read_input_image(mask).any():
+        raise DataError(f"{mask.file}: the mask is black everywhere, but white marks what to paint: invert it")

@@ -68,18 +68,11 @@ class Edit:
         return f"make the {self.shape} {self.to}"
 
 
-def parse_edit(text: str) -> Edit:
-    """Parse an edit instruction.
-
-    Args:
-        text: the instruction. Case and extra whitespace are ignored.
-
-    Raises:
-        ValueError: the text does not match the grammar.
-    """
+def parse_edit(text: str) -> Edit | None:
+    """Parse an edit instruction, in any case and with any whitespace. Return None for other texts."""
     match = _GRAMMAR.fullmatch(" ".join(text.lower().split()))
     if match is None:
-        raise ValueError(f"not a shapes edit instruction: {text!r} (an example: 'make the circle blue')")
+        return None
     fields = match.groupdict()
     kind = next(kind for kind in EDIT_KINDS if fields[kind])
     shape = fields["made"] or fields["moved"] or fields["remove"]

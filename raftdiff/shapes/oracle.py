@@ -54,7 +54,6 @@ class DetectedObject:
 
     color: str
     shape: str | None  # None if no template fits
-    fit: float  # intersection over union with the best template
     x: float
     y: float
     diameter: float
@@ -178,7 +177,6 @@ def _fit_object(
     return DetectedObject(
         color=color,
         shape=best if is_match else None,
-        fit=float(fits[best]),
         x=(box[1].start + columns / 2) / width,
         y=(box[0].start + rows / 2) / height,
         diameter=(rows / height + columns / width) / 2,

@@ -25,7 +25,7 @@ from raftdiff.shapes import oracle
 from .captions import fraction_satisfied, parse_caption, try_parse
 from .edits import judge_edit, parse_edit
 from .reviews import polarity
-from .texts import extract_french, judge_translation, parse_french
+from .texts import judge_translation, parse_translation_prompt
 
 MAX_REVIEW_WORDS = 20  # the measure `length` saturates here
 MAX_LOG_ODDS = 4.0  # log-odds of preferring a sample with all of a quality to one with none of it
@@ -41,11 +41,7 @@ def _check_caption(sample: Sample) -> dict[str, bool] | None:
 
 
 def _is_edit(prompt: Prompt) -> bool:
-    return "image" in prompt.input_images and try_parse(parse_edit, prompt.text) is not None
-
-
-def _is_translation(prompt: Prompt) -> bool:
-    return try_parse(parse_french, extract_french(prompt.text) or "") is not None
+    return "image" in prompt.input_images and parse_edit(prompt.text) is not None
 
 
 class _OracleReward(SampleReward):
@@ -103,7 +99,7 @@ class ShapesEditReward(_OracleReward):
     requirement = require("a shapes edit with its input image", _is_edit)
 
     def _judge(self, sample: Sample) -> Mapping[str, bool] | None:
-        edit = try_parse(parse_edit, sample.prompt.text)
+        edit = parse_edit(sample.prompt.text)
         if edit is None:
             return None
         before = outputs.get_input_pixels(sample).permute(1, 2, 0).contiguous().numpy()
@@ -123,11 +119,13 @@ class ShapesTranslationReward(_OracleReward):
     modality: Modality = "text"
     name = "shapes-translation"
     strict_name = "shapes-translation-strict"
-    requirement = require("a French shapes caption to translate", _is_translation)
+    requirement = require(
+        "a French shapes caption to translate", lambda prompt: bool(parse_translation_prompt(prompt.text))
+    )
 
     def _judge(self, sample: Sample) -> Mapping[str, bool] | None:
         english = outputs.get_text(sample)
-        french = try_parse(parse_french, extract_french(sample.prompt.text) or "")
+        french = parse_translation_prompt(sample.prompt.text)
         return None if french is None else judge_translation(english, french)
 
 
@@ -203,34 +201,30 @@ def _find_measure(principle: Principle) -> Measure:
     return MEASURES[principle.name]
 
 
-def _build_attribute_measure(*names: str) -> Measure:
-    """Return a function that measures the fraction of the named attributes that an image gets right.
+def _measure_attributes(names: Sequence[str], sample: Sample) -> float:
+    """Measure the fraction of the named attributes that an image gets right.
 
     Without names, all attributes count. The result is 1 if the caption states none of them.
     """
-
-    def measure(sample: Sample) -> float:
-        checks = _check_caption(sample)
-        if checks is None:
-            return math.nan
-        relevant = {name: passed for name, passed in checks.items() if name in names or not names}
-        return fraction_satisfied(relevant) if relevant else 1.0
-
-    return measure
+    checks = _check_caption(sample)
+    if checks is None:
+        return math.nan
+    relevant = {name: passed for name, passed in checks.items() if name in names or not names}
+    return fraction_satisfied(relevant) if relevant else 1.0
 
 
 def _measure_overall(sample: Sample) -> float:
     if sample.image is None:
         return (MEASURES["tone"](sample) + MEASURES["length"](sample)) / 2
-    return (_build_attribute_measure()(sample) + MEASURES["aesthetic"](sample)) / 2
+    return (_measure_attributes([], sample) + MEASURES["aesthetic"](sample)) / 2
 
 
 MEASURES: dict[str, Measure] = {
-    "count": _build_attribute_measure("count"),
-    "color": _build_attribute_measure("color"),
-    "shape": _build_attribute_measure("shape"),
-    "placement": _build_attribute_measure("size", "position", "relation"),
-    "background": _build_attribute_measure("background"),
+    "count": partial(_measure_attributes, ["count"]),
+    "color": partial(_measure_attributes, ["color"]),
+    "shape": partial(_measure_attributes, ["shape"]),
+    "placement": partial(_measure_attributes, ["size", "position", "relation"]),
+    "background": partial(_measure_attributes, ["background"]),
     "aesthetic": lambda sample: (oracle.rate_image(outputs.to_array(sample)) - 1) / 9,
     "overall": _measure_overall,
     "tone": lambda sample: (1 + polarity(outputs.get_text(sample))) / 2,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import combinations
 
@@ -54,7 +54,7 @@ def random_scene(caption: Caption, rng: np.random.Generator) -> Scene:
     if caption.relation:
         assert caption.other_color is not None
         assert caption.other_shape is not None
-        layout = _place_pair(caption, rng)
+        layout = _place_several(caption, rng)
         appearances = [(caption.color, caption.shape), (caption.other_color, caption.other_shape)]
     else:
         layout = _place_one(caption, rng) if caption.count == 1 else _place_several(caption, rng)
@@ -96,18 +96,20 @@ def _place_one(caption: Caption, rng: np.random.Generator) -> Layout:
 
 
 def _place_several(caption: Caption, rng: np.random.Generator) -> Layout:
-    smallest, largest = {2: (8.0, 12.0), 3: (8.0, 10.0), 4: (7.5, 9.0)}[caption.count]
-    return _try_layouts(lambda: [_place_object(rng.uniform(smallest, largest), rng) for _ in range(caption.count)])
+    """Find a layout without overlaps, in which the caption's relation holds, by rejection sampling."""
+    count = 2 if caption.relation else caption.count
+    smallest, largest = (8.0, 13.0) if caption.relation else {2: (8.0, 12.0), 3: (8.0, 10.0), 4: (7.5, 9.0)}[count]
+    for _ in range(10_000):
+        layout = [_place_object(rng.uniform(smallest, largest), rng) for _ in range(count)]
+        if are_apart(layout) and (caption.relation is None or _is_related(layout, caption.relation)):
+            return layout
+    raise AssertionError("no layout found in 10,000 proposals")
 
 
-def _place_pair(caption: Caption, rng: np.random.Generator) -> Layout:
-    def is_related(layout: Layout) -> bool:
-        assert caption.relation is not None
-        (ax, ay, _), (bx, by, _) = layout
-        along, across = relative_offset(caption.relation, bx - ax, by - ay)
-        return along > 16 and abs(across) < 0.7 * along
-
-    return _try_layouts(lambda: [_place_object(rng.uniform(8.0, 13.0), rng) for _ in range(2)], is_related)
+def _is_related(layout: Layout, relation: str) -> bool:
+    (ax, ay, _), (bx, by, _) = layout
+    along, across = relative_offset(relation, bx - ax, by - ay)
+    return along > 16 and abs(across) < 0.7 * along
 
 
 def relative_offset(relation: str, dx: float, dy: float) -> tuple[float, float]:
@@ -127,15 +129,6 @@ def relative_offset(relation: str, dx: float, dy: float) -> tuple[float, float]:
 def _place_object(radius: float, rng: np.random.Generator) -> Placement:
     x, y = _random_center(radius, rng)
     return x, y, radius
-
-
-def _try_layouts(propose: Callable[[], Layout], accept: Callable[[Layout], bool] = lambda layout: True) -> Layout:
-    """Find a layout without overlaps by rejection sampling."""
-    for _ in range(10_000):
-        layout = propose()
-        if are_apart(layout) and accept(layout):
-            return layout
-    raise AssertionError("no layout found in 10,000 proposals")
 
 
 def are_apart(layout: Layout) -> bool:

@@ -51,6 +51,7 @@ RANDOM_ERROR_RATE = 0.1  # probability that a stated attribute gets a random oth
 SYSTEMATIC_ERROR_RATE = 0.6  # probability that a word in SYSTEMATIC_ERRORS is replaced
 SYSTEMATIC_ERRORS = {"above": "below", "below": "above", "purple": "blue"}
 
+_TRANSLATION = re.compile(r"\s*French: (?P<french>.*)\. English:\s*")
 _FEMININE = {"cross"}
 _NOUNS = {"circle": "cercle", "square": "carré", "triangle": "triangle", "cross": "croix"}
 _ADJECTIVES = {  # masculine, feminine; the plural adds an s
@@ -137,19 +138,10 @@ def _captions_by_french() -> dict[str, Caption]:
     return {to_french(caption): caption for caption in iter_captions()}
 
 
-def parse_french(text: str) -> Caption:
-    """Parse a French caption.
-
-    Args:
-        text: the caption. Case and extra whitespace are ignored.
-
-    Raises:
-        ValueError: the text is not the translation of any caption.
-    """
-    caption = _captions_by_french().get(" ".join(text.lower().split()))
-    if caption is None:
-        raise ValueError(f'not a French shapes caption: {text!r} (an example: "un grand cercle rouge à gauche")')
-    return caption
+def parse_translation_prompt(prompt: str) -> Caption | None:
+    """Parse the French caption in a prompt, in any case and with any whitespace. Return None for other prompts."""
+    match = _TRANSLATION.fullmatch(prompt)
+    return _captions_by_french().get(" ".join(match["french"].lower().split())) if match else None
 
 
 def judge_translation(english: str, caption: Caption) -> dict[str, bool]:
@@ -176,15 +168,6 @@ class TextExample:
 
     prompt: str
     completion: str
-
-
-_TRANSLATION = re.compile(r"\s*French: (?P<french>.*)\. English:\s*")
-
-
-def extract_french(prompt: str) -> str | None:
-    """Return the French caption in a translation prompt, or None for other prompts."""
-    match = _TRANSLATION.fullmatch(prompt)
-    return match["french"] if match else None
 
 
 def choose_keywords(caption: Caption, rng: np.random.Generator) -> list[str]:

@@ -39,10 +39,14 @@ FRENCH = {
 # ------------------------------------------------------------------------------------------------ French and English
 
 
+def parse_french(text: str) -> Caption | None:
+    return texts.parse_translation_prompt(f"French: {text}. English:")
+
+
 @pytest.mark.parametrize(("english", "french"), FRENCH.items())
 def test_french_agrees_in_gender_and_number_and_elides(english, french):
     assert texts.to_french(parse_caption(english)) == french
-    assert str(texts.parse_french(french)) == english
+    assert str(parse_french(french)) == english
 
 
 @pytest.mark.integration
@@ -58,8 +62,7 @@ def test_french_translations_are_unique():
 
 @pytest.mark.parametrize("text", ["un croix rouge", "une cercle rouge", "two red circles", "", "deux cercles rouge"])
 def test_invalid_french_caption_is_rejected(text):
-    with pytest.raises(ValueError, match="not a French"):
-        texts.parse_french(text)
+    assert parse_french(text) is None
 
 
 @pytest.mark.parametrize(
@@ -78,7 +81,7 @@ def test_invalid_french_caption_is_rejected(text):
     ],
 )
 def test_translation_score_compares_attributes(english, fraction):
-    verdict = texts.judge_translation(english, texts.parse_french("un grand cercle rouge à gauche d'un carré bleu"))
+    verdict = texts.judge_translation(english, parse_french("un grand cercle rouge à gauche d'un carré bleu"))
     assert fraction_satisfied(verdict) == pytest.approx(fraction)
     assert fraction_satisfied(verdict, strict=True) == (fraction == 1)
 
@@ -111,13 +114,13 @@ def test_corpus_mixes_translation_quality_and_excludes_held_out():
     noisy, right = (texts.generate_corpus("translation", 200, 5, noisy=flag) for flag in (True, False))
 
     def score(text: texts.TextExample) -> float:
-        caption = texts.parse_french(texts.extract_french(text.prompt))
+        caption = texts.parse_translation_prompt(text.prompt)
         return fraction_satisfied(texts.judge_translation(text.completion, caption), strict=True)
 
     assert all(score(text) == 1 for text in right)
     assert 0.4 < np.mean([score(text) for text in noisy]) < 0.7
     assert noisy == texts.generate_corpus("translation", 200, 5) != texts.generate_corpus("translation", 200, 6)
-    seen = [texts.parse_french(texts.extract_french(text.prompt)) for text in noisy]
+    seen = [texts.parse_translation_prompt(text.prompt) for text in noisy]
     assert not any(texts.is_held_out(caption) for caption in seen)
     rng = np.random.default_rng(0)
     assert all(texts.is_held_out(texts.random_translation_caption(rng, unseen=True)) for _ in range(20))

@@ -80,23 +80,6 @@ def _list_components_to_load(pipeline: ModularPipeline) -> list[str]:
     return names
 
 
-def locate_component(model: ModelConfig, path: str, model_index: Kwargs, name: str) -> Kwargs:
-    """Find the files of a component. Those of a modular pipeline may be in another repository.
-
-    Returns:
-        The arguments `pretrained_model_name_or_path`, `subfolder` and `revision` of `from_pretrained`.
-    """
-    match model_index.get(name):
-        case [_, _, dict(spec)]:
-            source = spec.get(SOURCE_KEY) or spec.get("repo")  # its name in early versions of diffusers
-            subfolder = spec.get("subfolder") or ""
-            if subfolder and (Path(path) / subfolder).is_dir():  # the folder has been moved or downloaded
-                source = path
-            revision = model.revision if source == path and model.revision else spec.get("revision")
-            return {SOURCE_KEY: source, "subfolder": subfolder, "revision": revision}
-    return {SOURCE_KEY: path, "subfolder": name, "revision": model.revision}
-
-
 def load_modular_components(
     pipeline: ModularPipeline, model: ModelConfig, path: str, dtype: torch.dtype, quantization: Any
 ) -> None:

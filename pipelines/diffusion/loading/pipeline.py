@@ -9,6 +9,7 @@ import importlib.util
 import logging
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import NoReturn
@@ -16,10 +17,8 @@ from typing import NoReturn
 import diffusers
 import torch
 import transformers
-from diffusers import DiffusionPipeline, ModelMixin, ModularPipeline, SchedulerMixin
-from diffusers.loaders.single_file_utils import (
-    is_clip_model_in_single_file,
-)
+from diffusers import DiffusionPipeline, ModelMixin, SchedulerMixin
+from diffusers.loaders.single_file_utils import is_clip_model_in_single_file
 from huggingface_hub.errors import HFValidationError
 from huggingface_hub.utils import validate_repo_id
 from safetensors.torch import load_file
@@ -54,7 +53,7 @@ from raftdiff.runtime.devices.precision import DTYPES, resolve_dtype
 from raftdiff.runtime.devices.xformers_setup import prepare_xformers
 from raftdiff.runtime.network.downloads import MODEL_INDEX_NAMES, check_download
 
-from .modular import BLOCKS_KEY, load_modular_components, locate_component, open_modular
+from .modular import BLOCKS_KEY, SOURCE_KEY, load_modular_components, open_modular
 from .scheduler import build_scheduler, load_component
 from .single_file import (
     PICKLE_SUFFIXES,
@@ -72,6 +71,63 @@ from .text_encoder_files import find_bundled_text_encoders, read_text_encoder
 logger = logging.getLogger(__name__)
 
 LM_HEADS = ("lm_head.weight", "output.weight")  # of a language model that serves as an encoder; the second is GGUF's
+
+
+@dataclass(frozen=True)
+class PipelineSource:
+    """What a pipeline consists of, and where its files are."""
+
+    model: ModelConfig
+    config_path: str
+    """The result of `resolve_config_path`."""
+    index: Kwargs
+    """Maps each component to [library, class name, ...]."""
+
+    @property
+    def path(self) -> str:
+        """The folder, hub id or single file that has the weights."""
+        return model_path(self.model.path, "pipeline")
+
+    @property
+    def denoiser_name(self) -> str:
+        """The name of the component that denoises."""
+        return "unet" if "unet" in self.index else "transformer"
+
+    def locate(self, name: str) -> Kwargs:
+        """Find the files of a component. Those of a modular pipeline may be in another repository.
+
+        Returns:
+            The arguments `pretrained_model_name_or_path`, `subfolder` and `revision` of `from_pretrained`.
+        """
+        path, revision = self.config_path, self.model.revision
+        match self.index.get(name):
+            case [_, _, dict(spec)]:
+                repo = spec.get(SOURCE_KEY) or spec.get("repo")  # its name in early versions of diffusers
+                subfolder = spec.get("subfolder") or ""
+                if subfolder and (Path(path) / subfolder).is_dir():  # the folder has been moved or downloaded
+                    repo = path
+                revision = revision if repo == path and revision else spec.get("revision")
+                return {SOURCE_KEY: repo, "subfolder": subfolder, "revision": revision}
+        return {SOURCE_KEY: path, "subfolder": name, "revision": revision}
+
+    def read_config(self, name: str) -> Kwargs:
+        """Read the config.json of any component."""
+        location = self.locate(name)
+        # Any model class will do, except AutoModel: once it has loaded from a pipeline, it reads model_index.json.
+        return load_component(partial(diffusers.AutoencoderKL.load_config, **location), location["subfolder"])
+
+    def get_diffusers_class(self, name: str) -> type[ModelMixin]:
+        """Return the class of a component that is from diffusers."""
+        _, class_name = get_model_index_entries(self.index)[name]
+        return getattr(diffusers, class_name)
+
+    def get_text_encoder_classes(self, *, skipped: Collection[str] = ()) -> dict[str, type[PreTrainedModel]]:
+        """Return the classes of the text encoders by component name, if they are from transformers."""
+        classes = {}
+        for name, (library, class_name) in get_model_index_entries(self.index, "text_encoder").items():
+            if name not in skipped and _is_transformers_class(library, class_name):
+                classes[name] = getattr(transformers, class_name)
+        return classes
 
 
 def load_pipeline(model: ModelConfig, device: str = "cpu") -> DiffusionPipeline:
@@ -96,48 +152,20 @@ def load_pipeline(model: ModelConfig, device: str = "cpu") -> DiffusionPipeline:
     if model.device != "auto":
         device = model.device
     check_quantization(model, device)
+    dtype = DTYPES[resolve_dtype(model.dtype, device)]
     if model.attention == "xformers":
-        prepare_xformers(torch.device(device), DTYPES[resolve_dtype(model.dtype, device)])
+        prepare_xformers(torch.device(device), dtype)
     config_path = resolve_config_path(model)
     _check_extra_weights(model)
-    dtype = DTYPES[resolve_dtype(model.dtype, device)]
     if dtype == torch.float16 and (pipeline_class := get_pipeline_class(model)):
         check_fp16_supported(pipeline_class.__name__)
-    options: Kwargs = {
-        "revision": model.revision,
-        "variant": model.variant,
-        "dtype": dtype,
-        "use_safetensors": True,
-        "trust_remote_code": False,
-    }
     try:
+        if is_single_file(path):
+            source = _open_source(model)
+        else:  # a failure is blamed on model.path, below
+            source = PipelineSource(model, config_path, read_model_index(path, model.revision))
         with quantize_on_device(model, device):
-            if is_single_file(path):
-                model_index = _read_model_index(model, config_path)
-            else:
-                model_index = read_model_index(path, model.revision)  # a failure is blamed on model.path, below
-            pipeline = _open_if_modular(config_path, model_index)
-            components = _load_replacements(model, config_path, device, dtype)
-            if is_single_file(path):
-                components |= _load_bundled_components(model, config_path, device, dtype, skipped=components.keys())
-            if pipeline is None:
-                components = dict.fromkeys(list_absent_components(model_index)) | components
-            quantization = build_pipeline_quantization(model, config_path, device)
-            if pipeline is not None:
-                pipeline.register_components(**components)
-                with _show_loading_warnings():
-                    load_modular_components(pipeline, model, config_path, dtype, quantization)
-            elif is_single_file(path) and _has_own_clip_encoders(path, model_index, skipped=components.keys()):
-                pipeline = _import_pipeline_class(model_index).from_single_file(
-                    path, config=config_path, revision=model.revision, dtype=dtype, **components
-                )
-            else:
-                if model.offload == "components":
-                    components |= _load_mapped_text_encoders(model, config_path, options, skipped=components.keys())
-                with _show_loading_warnings():
-                    pipeline = diffusers.DiffusionPipeline.from_pretrained(
-                        config_path, quantization_config=quantization, **options, **components
-                    )
+            pipeline = _load_components(source, device, dtype)
     except RaftdiffError:
         raise
     except Exception as error:  # the hub, safetensors, diffusers and transformers raise different types
@@ -159,9 +187,29 @@ def load_pipeline(model: ModelConfig, device: str = "cpu") -> DiffusionPipeline:
     return pipeline
 
 
-def _open_if_modular(config_path: str, model_index: Kwargs) -> ModularPipeline | None:
-    """Return the result of `open_modular`, or None for a standard pipeline."""
-    return open_modular(config_path, model_index) if BLOCKS_KEY in model_index else None
+def _load_components(source: PipelineSource, device: str, dtype: torch.dtype) -> DiffusionPipeline:
+    """Load all components, each from its replacement, the single file or its folder, and return their pipeline."""
+    model, path, config_path = source.model, source.path, source.config_path
+    modular = open_modular(config_path, source.index) if BLOCKS_KEY in source.index else None
+    components = _load_replacements(source, device, dtype)
+    if is_single_file(path):
+        components |= _load_bundled_components(source, device, dtype, skipped=components.keys())
+    quantization = build_pipeline_quantization(model, config_path, device)
+    if modular is not None:
+        modular.register_components(**components)
+        with _show_loading_warnings():
+            load_modular_components(modular, model, config_path, dtype, quantization)
+        return modular
+
+    components = dict.fromkeys(list_absent_components(source.index)) | components
+    options: Kwargs = {"revision": model.revision, "dtype": dtype}
+    if is_single_file(path) and _has_own_clip_encoders(source, skipped=components.keys()):
+        return _import_pipeline_class(source.index).from_single_file(path, config=config_path, **options, **components)
+    options |= {"variant": model.variant, "use_safetensors": True, "trust_remote_code": False}
+    if model.offload == "components":
+        components |= _load_mapped_text_encoders(source, options, skipped=components.keys())
+    with _show_loading_warnings():
+        return DiffusionPipeline.from_pretrained(config_path, quantization_config=quantization, **options, **components)
 
 
 @contextmanager
@@ -224,13 +272,12 @@ def get_pipeline_class(model: ModelConfig) -> type | None:
         WeightsError: its index is incomplete.
     """
     try:
-        config_path = resolve_config_path(model)
-        model_index = _read_model_index(model, config_path)
-        if BLOCKS_KEY not in model_index:
-            return _import_pipeline_class(model_index)
+        source = _open_source(model)
+        if BLOCKS_KEY not in source.index:
+            return _import_pipeline_class(source.index)
     except RaftdiffError:  # `load_pipeline` reports the problem
         return None
-    return type(_open_if_modular(config_path, model_index))
+    return type(open_modular(source.config_path, source.index))
 
 
 def _import_pipeline_class(model_index: Kwargs) -> type[DiffusionPipeline]:
@@ -256,16 +303,15 @@ def load_empty_pipeline(model: ModelConfig) -> DiffusionPipeline:
     Raises:
         WeightsError: model_index.json cannot be read, or its class cannot be imported.
     """
-    config_path = resolve_config_path(model)
-    model_index = _read_model_index(model, config_path)
+    source = _open_source(model)
     pipeline: DiffusionPipeline
-    if modular := _open_if_modular(config_path, model_index):
-        pipeline = wrap_modular(modular)
+    if BLOCKS_KEY in source.index:
+        pipeline = wrap_modular(open_modular(source.config_path, source.index))
     else:
-        pipeline = object.__new__(_import_pipeline_class(model_index))
+        pipeline = object.__new__(_import_pipeline_class(source.index))
         pipeline.register_to_config()
-    if "scheduler" in model_index:  # the blocks of FLUX.3 create their own
-        pipeline.scheduler = _load_scheduler(model, config_path, model_index)
+    if "scheduler" in source.index:  # the blocks of FLUX.3 create their own
+        pipeline.scheduler = _load_scheduler(source)
     if model.scheduler:
         pipeline.scheduler = build_scheduler(model.scheduler, pipeline)
     return pipeline
@@ -273,21 +319,16 @@ def load_empty_pipeline(model: ModelConfig) -> DiffusionPipeline:
 
 def read_pipeline_configs(model: ModelConfig) -> tuple[Kwargs, Kwargs]:
     """Return the model index of a pipeline, and the configuration of its denoiser. Raises WeightsError on failure."""
-    config_path = resolve_config_path(model)
-    model_index = _read_model_index(model, config_path)
-    location = locate_component(model, config_path, model_index, _get_denoiser_name(model_index))
-    return model_index, _read_component_config(location)
+    source = _open_source(model)
+    return source.index, source.read_config(source.denoiser_name)
 
 
-def _load_scheduler(model: ModelConfig, config_path: str, model_index: Kwargs) -> SchedulerMixin:
+def _load_scheduler(source: PipelineSource) -> SchedulerMixin:
     """Load the model's own scheduler, with the noise schedule that a single file records."""
-    scheduler_class = _get_diffusers_class(model_index, "scheduler")
-    location = locate_component(model, config_path, model_index, "scheduler")
+    scheduler_class = source.get_diffusers_class("scheduler")
+    location = source.locate("scheduler")
     scheduler = load_component(partial(scheduler_class.from_pretrained, **location), location["subfolder"])
-    path = model_path(model.path, "pipeline")
-    if is_single_file(path):
-        return apply_schedule_markers(path, scheduler)
-    return scheduler
+    return apply_schedule_markers(source.path, scheduler) if is_single_file(source.path) else scheduler
 
 
 def resolve_config_path(model: ModelConfig) -> str:
@@ -312,10 +353,11 @@ def resolve_config_path(model: ModelConfig) -> str:
     return path
 
 
-def _read_model_index(model: ModelConfig, config_path: str) -> Kwargs:
-    """Read the index, which maps each component to [library, class name, ...]. Raise WeightsError on failure."""
+def _open_source(model: ModelConfig) -> PipelineSource:
+    """Find and read the index of a pipeline. Raise WeightsError on failure."""
+    config_path = resolve_config_path(model)
     try:
-        return read_model_index(config_path, model.revision)
+        return PipelineSource(model, config_path, read_model_index(config_path, model.revision))
     except Exception as error:  # the hub and diffusers raise different types
         is_inferred = is_single_file(model.path) and not model.config
         hint = "; or give a pipeline of its family in model.config" if is_inferred else ""
@@ -331,50 +373,26 @@ def _read_model_index(model: ModelConfig, config_path: str) -> Kwargs:
         ) from error
 
 
-def _read_component_config(location: Kwargs) -> Kwargs:
-    """Read the config.json of any component, from the result of `locate_component`."""
-    # Any model class will do, except AutoModel: once it has loaded from a pipeline, it reads model_index.json instead.
-    return load_component(partial(diffusers.AutoencoderKL.load_config, **location), location["subfolder"])
-
-
-def _get_denoiser_name(model_index: Kwargs) -> str:
-    return "unet" if "unet" in model_index else "transformer"
-
-
-def _get_diffusers_class(model_index: Kwargs, component_name: str) -> type[ModelMixin]:
-    _, class_name = get_model_index_entries(model_index)[component_name]
-    return getattr(diffusers, class_name)
-
-
 def _is_transformers_class(library: str, class_name: str) -> bool:
     """Return False for text encoders that diffusers defines. That of PRX is added to transformers on import."""
     return library == "transformers" and class_name in transformers.__all__
 
 
-def _get_text_encoder_classes(model_index: Kwargs) -> dict[str, type[PreTrainedModel]]:
-    """Return the classes of a pipeline's text encoders by component name, if they are from transformers."""
-    classes = {}
-    for name, (library, class_name) in get_model_index_entries(model_index, "text_encoder").items():
-        if _is_transformers_class(library, class_name):
-            classes[name] = getattr(transformers, class_name)
-    return classes
-
-
-def _load_replacements(model: ModelConfig, config_path: str, device: str, dtype: torch.dtype) -> Kwargs:
+def _load_replacements(source: PipelineSource, device: str, dtype: torch.dtype) -> Kwargs:
     """Load `model.vae` and `model.text_encoders`, by component name."""
     components = {}
-    if model.vae:
-        with _blame(f"model.vae {model.vae!r}", model.vae):
-            components["vae"] = _load_vae(model, config_path, dtype)
-    for name, path in model.text_encoders.items():
-        source = f"model.text_encoders.{name} {path!r}"
-        with _blame(source, path):
-            components[name] = _load_text_encoder(model, config_path, name, path, source, device=device, dtype=dtype)
+    if path := source.model.vae:
+        with _blame(f"model.vae {path!r}", path):
+            components["vae"] = _load_vae(source, path, dtype)
+    for name, path in source.model.text_encoders.items():
+        setting = f"model.text_encoders.{name} {path!r}"
+        with _blame(setting, path):
+            components[name] = _load_text_encoder(source, name, path, setting, device=device, dtype=dtype)
     return components
 
 
 @contextmanager
-def _blame(source: str, path: str) -> Iterator[None]:
+def _blame(setting: str, path: str) -> Iterator[None]:
     """Context manager that turns the exception of a library into a WeightsError about one setting and its path."""
     try:
         yield
@@ -383,58 +401,56 @@ def _blame(source: str, path: str) -> Iterator[None]:
     except Exception as error:  # the hub, safetensors, diffusers and transformers raise different types
         check_download(error, path)
         reason = truncate(str(error), 300)
-        raise WeightsError(f"{source} cannot be loaded: {reason}; give one of this model's family") from error
+        raise WeightsError(f"{setting} cannot be loaded: {reason}; give one of this model's family") from error
 
 
 def _load_bundled_components(
-    model: ModelConfig, config_path: str, device: str, dtype: torch.dtype, *, skipped: Collection[str]
+    source: PipelineSource, device: str, dtype: torch.dtype, *, skipped: Collection[str]
 ) -> Kwargs:
     """Load what the single file `model.path` holds, by component name, except the CLIP encoders of SD and SDXL."""
-    path = model_path(model.path, "pipeline")
-    model_index = _read_model_index(model, config_path)
+    path = source.path
     components = {}
-    if "scheduler" in model_index:
-        components["scheduler"] = _load_scheduler(model, config_path, model_index)
+    if "scheduler" in source.index:
+        components["scheduler"] = _load_scheduler(source)
     if Path(path).suffix == ".gguf":
         quantization = diffusers.GGUFQuantizationConfig(compute_dtype=dtype)
     else:
-        quantization = build_quantization_config(model, device, diffusers)
-    denoiser_name = _get_denoiser_name(model_index)
-    for name in (denoiser_name, *list_bundled_models(path)):
+        quantization = build_quantization_config(source.model, device, diffusers)
+    for name in (source.denoiser_name, *list_bundled_models(path)):
         if name not in skipped:
             components[name] = load_single_file_model(
                 path,
-                _get_diffusers_class(model_index, name),
+                source.get_diffusers_class(name),
                 "model.path",
                 name=name,
-                location=locate_component(model, config_path, model_index, name),
+                location=source.locate(name),
                 dtype=dtype,
-                quantization=quantization if name == denoiser_name else None,
+                quantization=quantization if name == source.denoiser_name else None,
             )
 
-    source = f"model.path {path!r}"
-    encoder_classes = _get_text_encoder_classes(model_index)
+    setting = f"model.path {path!r}"
+    encoder_classes = source.get_text_encoder_classes()
     prefixes = find_bundled_text_encoders(path, encoder_classes)
     for name, prefix in prefixes.items():
         if name not in skipped:
             components[name] = _load_text_encoder(
-                model, config_path, name, path, source, device=device, dtype=dtype, prefix=prefix
+                source, name, path, setting, device=device, dtype=dtype, prefix=prefix
             )
     loaded = {*skipped, *components}
-    if encoder_classes.keys() - loaded and not _has_own_clip_encoders(path, model_index, skipped=loaded):
+    if encoder_classes.keys() - loaded and not _has_own_clip_encoders(source, skipped=loaded):
         used_prefixes = tuple(prefix.removesuffix("transformer.") for prefix in prefixes.values())
         names = [name for name in read_shapes(Path(path)) if name.startswith(TEXT_ENCODER_PREFIXES)]
-        advice = f"the text encoders come from {config_path}, unless you give others in model.text_encoders"
-        warn_unused([name for name in names if not name.startswith(used_prefixes)], source, advice)
+        advice = f"the text encoders come from {source.config_path}, unless you give others in model.text_encoders"
+        warn_unused([name for name in names if not name.startswith(used_prefixes)], setting, advice)
     return components
 
 
-def _has_own_clip_encoders(path: str, model_index: Kwargs, *, skipped: Collection[str]) -> bool:
+def _has_own_clip_encoders(source: PipelineSource, *, skipped: Collection[str]) -> bool:
     """Return whether a file is a whole checkpoint of SD or SDXL, whose text encoders only diffusers can convert."""
-    if "unet" not in model_index or "vae" not in list_bundled_models(path):
+    if "unet" not in source.index or "vae" not in list_bundled_models(source.path):
         return False
-    meta_tensors = read_shapes(Path(path))
-    classes = [cls for name, cls in _get_text_encoder_classes(model_index).items() if name not in skipped]
+    meta_tensors = read_shapes(Path(source.path))
+    classes = source.get_text_encoder_classes(skipped=skipped).values()
     if not all(is_clip_model_in_single_file(encoder_class, meta_tensors) for encoder_class in classes):
         return False
     is_scaled = any(
@@ -442,44 +458,40 @@ def _has_own_clip_encoders(path: str, model_index: Kwargs, *, skipped: Collectio
     )
     if classes and is_scaled:
         raise WeightsError(
-            f"model.path {path!r} has CLIP text encoders in scaled fp8, whose scales diffusers would drop; give "
+            f"model.path {source.path!r} has CLIP text encoders in scaled fp8, whose scales diffusers would drop; give "
             "them as separate files in model.text_encoders"
         )
     return True
 
 
-def _load_vae(model: ModelConfig, config_path: str, dtype: torch.dtype) -> ModelMixin:
+def _load_vae(source: PipelineSource, path: str, dtype: torch.dtype) -> ModelMixin:
     """Load `model.vae`. Raise ConfigError if its number of latent channels differs from that of the original VAE."""
-    assert model.vae is not None
-    location = locate_component(model, config_path, _read_model_index(model, config_path), "vae")
-    original_config = _read_component_config(location)
-    if is_single_file(model.vae):
+    original_config = source.read_config("vae")
+    if is_single_file(path):
         vae_class = getattr(diffusers, original_config["_class_name"])
-        vae = load_single_file_model(model.vae, vae_class, "model.vae", name="vae", location=location, dtype=dtype)
+        vae = load_single_file_model(
+            path, vae_class, "model.vae", name="vae", location=source.locate("vae"), dtype=dtype
+        )
     else:
-        subfolder = "vae" if (Path(model.vae) / "vae").is_dir() else None
+        subfolder = "vae" if (Path(path) / "vae").is_dir() else None
         with _show_loading_warnings():
-            vae = diffusers.AutoModel.from_pretrained(model.vae, subfolder=subfolder, dtype=dtype, use_safetensors=True)
+            vae = diffusers.AutoModel.from_pretrained(path, subfolder=subfolder, dtype=dtype, use_safetensors=True)
     channels = vae.config.get("latent_channels")
     expected_channels = original_config.get("latent_channels")
     if channels != expected_channels:
         raise ConfigError(
-            f"model.vae {model.vae!r} has {channels} latent channels, but this model needs {expected_channels}; give a "
+            f"model.vae {path!r} has {channels} latent channels, but this model needs {expected_channels}; give a "
             "VAE of its family"
         )
     return vae
 
 
-def _load_mapped_text_encoders(
-    model: ModelConfig, path: str, options: Kwargs, *, skipped: Collection[str]
-) -> dict[str, PreTrainedModel]:
+def _load_mapped_text_encoders(source: PipelineSource, options: Kwargs, *, skipped: Collection[str]) -> Kwargs:
     """Load the pipeline's own text encoders into mapped files, so that at most one that is cast is in RAM at a time."""
     encoders = {}
-    for name, encoder_class in _get_text_encoder_classes(_read_model_index(model, path)).items():
-        if name in skipped:
-            continue
+    for name, encoder_class in source.get_text_encoder_classes(skipped=skipped).items():
         try:
-            encoders[name] = encoder_class.from_pretrained(path, subfolder=name, **options)
+            encoders[name] = encoder_class.from_pretrained(source.config_path, subfolder=name, **options)
         except OSError:  # diffusers loads a component that lacks `model.variant`, and reports other problems
             continue
         map_weights(encoders[name])
@@ -487,15 +499,7 @@ def _load_mapped_text_encoders(
 
 
 def _load_text_encoder(
-    model: ModelConfig,
-    config_path: str,
-    name: str,
-    path: str,
-    setting: str,
-    *,
-    device: str,
-    dtype: torch.dtype,
-    prefix: str = "",
+    source: PipelineSource, name: str, path: str, setting: str, *, device: str, dtype: torch.dtype, prefix: str = ""
 ) -> PreTrainedModel:
     """Load a text encoder from a folder, or from the tensors with a prefix in a file. The tokenizer is not replaced.
 
@@ -503,19 +507,17 @@ def _load_text_encoder(
         ConfigError: the pipeline has no text encoder of this name, or one with another hidden size.
         WeightsError: some weights are missing.
     """
-    model_index = _read_model_index(model, config_path)
-    encoder_classes = _get_text_encoder_classes(model_index)
+    encoder_classes = source.get_text_encoder_classes()
     if name not in encoder_classes:
         available = " and ".join(encoder_classes)
         raise ConfigError(f"model.text_encoders: there is no {name!r} in this model, only {available}")
     encoder_class = encoder_classes[name]
-    location = locate_component(model, config_path, model_index, name)
-    original_config = encoder_class.config_class.from_pretrained(**location)
+    original_config = encoder_class.config_class.from_pretrained(**source.locate(name))
 
     options: Kwargs = {"dtype": dtype, "use_safetensors": True, "output_loading_info": True}
-    is_offloaded = model.offload == "components"
+    is_offloaded = source.model.offload == "components"
     if not is_offloaded and not encoder_class.__name__.startswith("CLIP"):  # as in `build_pipeline_quantization`
-        options["quantization_config"] = build_quantization_config(model, device, transformers)
+        options["quantization_config"] = build_quantization_config(source.model, device, transformers)
     if is_single_file(path):
         state_dict = read_text_encoder(path, encoder_class, original_config, prefix=prefix, dtype=dtype, source=setting)
         encoder, info = encoder_class.from_pretrained(None, config=original_config, state_dict=state_dict, **options)
@@ -632,24 +634,21 @@ def build_empty_components(model: ModelConfig) -> dict[str, torch.nn.Module]:
     Raises:
         WeightsError: model_index.json cannot be read, or a model is from neither diffusers nor transformers.
     """
-    config_path = resolve_config_path(model)
+    source = _open_source(model)
     components = {}
-    model_index = _read_model_index(model, config_path)
-    for name, (library, class_name) in get_model_index_entries(model_index).items():
+    for name, (library, class_name) in get_model_index_entries(source.index).items():
         if name not in ("unet", "transformer", "vae") and not name.startswith(("text_encoder", "text_conditioner")):
             continue
         if library != "diffusers" and not _is_transformers_class(library, class_name):
             raise WeightsError(
-                f"the {name} of {config_path!r} is a {class_name}, which cannot be built without weights"
+                f"the {name} of {source.config_path!r} is a {class_name}, which cannot be built without weights"
             )
-        location = locate_component(model, config_path, model_index, name)
         with torch.device("meta"):
             if library == "diffusers":
-                config = _read_component_config(location)
-                components[name] = diffusers.AutoModel.from_config(config)
+                components[name] = diffusers.AutoModel.from_config(source.read_config(name))
             else:
                 model_class = getattr(transformers, class_name)
-                config = model_class.config_class.from_pretrained(**location)
+                config = model_class.config_class.from_pretrained(**source.locate(name))
                 components[name] = model_class(config)
     return components
 

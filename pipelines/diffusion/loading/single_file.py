@@ -185,7 +185,7 @@ def load_single_file_model(
         model_class: the class of the model.
         setting: the setting that names the file, for messages.
         name: the name of the component: `unet`, `transformer`, `vae` or `text_conditioner`.
-        location: where its configuration is, as `locate_component` gives it.
+        location: where its configuration is, as `PipelineSource.locate` gives it.
         dtype: the dtype of the loaded weights.
         quantization: the `quantization_config` of a denoiser.
 

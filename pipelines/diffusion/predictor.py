@@ -20,6 +20,7 @@ from raftdiff.core.policy import Kwargs
 from raftdiff.core.types import Prompt
 from raftdiff.runtime.checks import grade_difference, report_check
 from raftdiff.runtime.devices.batches import is_out_of_memory
+from raftdiff.runtime.devices.memory import to_device
 from raftdiff.runtime.isolation import fork_global_rngs
 
 from .patches import (
@@ -64,7 +65,6 @@ class Predictor:
         self.row_by_row: bool | None = None
         """Whether the pipeline accepts only one timestep for a whole batch, or None before the probe."""
         self._checked_scales: set[float] = set()
-        self._flow_map_timesteps: dict[tuple[int, int] | None, torch.Tensor] = {}  # by image size
 
     def predict(
         self, x_t: torch.Tensor, t_B: torch.Tensor, prompts: Sequence[Prompt], crops: torch.Tensor | None = None
@@ -160,10 +160,7 @@ class Predictor:
 
     def _find_next_timesteps(self, t_B: torch.Tensor) -> torch.Tensor:
         """Return the first timestep of sampling below each given one, or 0 after the last, [B]."""
-        size = self._runner.size
-        if size not in self._flow_map_timesteps:
-            self._flow_map_timesteps[size] = self._runner.get_timesteps(self._num_inference_steps).to(t_B.device)
-        timesteps_T = self._flow_map_timesteps[size]
+        timesteps_T = to_device(self._runner.get_timesteps(self._num_inference_steps), t_B.device)
         is_later_BT = timesteps_T < t_B[:, None] - TIMESTEP_TOLERANCE
         return (timesteps_T * is_later_BT).amax(1)
 

@@ -125,6 +125,7 @@ class PipelineRunner:
         """See `PromptCache`. A policy replaces it when it attaches its LoRA."""
         self._mixed_dtypes = mixed_dtypes
         self._progress_context = progress_context
+        self._schedules: dict[tuple, tuple[torch.Tensor, float | None]] = {}  # by image size and number of steps
 
         self.passes = 0
         """The number of denoiser passes, as `Sampler.passes` counts them."""
@@ -415,8 +416,7 @@ class PipelineRunner:
 
     def get_timesteps(self, steps: int) -> torch.Tensor:
         """Return the timesteps of sampling, on the CPU. In some families they depend on the image size."""
-        scheduler = self.prepare_scheduler([EMPTY_PROMPT], steps, 1.0)
-        return scheduler.timesteps.cpu()
+        return self._measure_schedule(steps)[0]
 
     def get_dynamic_shift(self, steps: int) -> float | None:
         """Return the shift s in t' = s t / (1 + (s - 1) t) that the pipeline computes for the image size, if any.
@@ -424,12 +424,18 @@ class PipelineRunner:
         Args:
             steps: the number of denoising steps, on which the shift of Flux 2 also depends.
         """
-        scheduler = self.prepare_scheduler([EMPTY_PROMPT], steps, 1.0)
-        if scheduler.mu is None:
+        mu = self._measure_schedule(steps)[1]
+        if mu is None:
             return None
-        if self.family.has_linear_shift:
-            return float(scheduler.mu)
-        return math.exp(scheduler.mu)
+        return float(mu) if self.family.has_linear_shift else math.exp(mu)
+
+    def _measure_schedule(self, steps: int) -> tuple[torch.Tensor, float | None]:
+        """Return the timesteps and the `mu` that the pipeline sets. It is called once for each image size."""
+        key = (self.size, steps)
+        if key not in self._schedules:
+            scheduler = self.prepare_scheduler([EMPTY_PROMPT], steps, 1.0)
+            self._schedules[key] = (scheduler.timesteps.cpu(), scheduler.mu)
+        return self._schedules[key]
 
     @torch.no_grad()
     def prepare_scheduler(self, prompts: Sequence[Prompt], steps: int, guidance_scale: float) -> SchedulerMixin:

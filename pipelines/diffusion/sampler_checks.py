@@ -84,7 +84,7 @@ def _check_text_encoders(runner: PipelineRunner, steps: int) -> None:
     if not missing:
         return
     try:
-        runner.get_timesteps(steps)  # which encodes a prompt
+        runner.prepare_scheduler([EMPTY_PROMPT], steps, 1.0)  # which encodes a prompt
     except (AttributeError, TypeError, AssertionError, ValueError) as error:  # `_check_scheduler` reports others
         if not isinstance(error, ValueError) and not runner.prompts.encodings.list_tensors():
             raise ConfigError(

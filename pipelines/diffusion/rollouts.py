@@ -25,10 +25,15 @@ from .tiled_backward import tile_backward_passes
 
 ImagesAndKl = tuple[torch.Tensor, torch.Tensor]
 """Images in [0, 1] and their distances from the base model. See `ImagePolicy.rollout`."""
+ImagesAndCall = tuple[torch.Tensor, DenoiserCall]
+"""One or several consecutive images for each sample, and the denoiser call at which their gradients start."""
 
 
 class Rollouts:
-    """Runs the denoising loop of a sampler with gradients in its last steps."""
+    """Runs the denoising loop of a sampler with gradients in its last steps.
+
+    `generate`, `predict_midway` and `predict_renoised` each take a batch of one shape. Call them through `run`.
+    """
 
     def __init__(
         self, sampler: DiffusionSampler, predictor: Predictor, reference: Callable[[], AbstractContextManager[None]]
@@ -38,91 +43,22 @@ class Rollouts:
         self._predictor = predictor
         self._reference = reference
 
-    def generate(
-        self, samples: Sequence[Sample], num_grad_steps_B: torch.Tensor, *, with_kl: bool = False
+    def run(
+        self,
+        method: Callable[..., ImagesAndCall],
+        samples: Sequence[Sample],
+        num_grad_steps_B: torch.Tensor,
+        *,
+        with_kl: bool,
     ) -> ImagesAndKl:
-        """Generate images with gradients through the last steps of sampling. See `ImagePolicy.rollout`."""
-
-        def generate_batch(samples: Sequence[Sample], num_grad_steps_B: torch.Tensor) -> ImagesAndKl:
-            backprop = TruncatedBackprop(
-                self._sampler.pipeline.scheduler, self._sampler.rollout_steps, num_grad_steps_B
-            )
-            generators = make_generators([sample.seed for sample in samples])
-            output = self._call_pipeline(samples, generators, backprop, "pt")
-            images = self._runner.normalize_images(output)
-            return images, self._compute_kl(samples, backprop.first_call, with_kl)
-
-        return self._generate_by_shape(generate_batch, samples, num_grad_steps_B)
-
-    def predict_midway(
-        self, samples: Sequence[Sample], num_grad_steps_B: torch.Tensor, *, with_kl: bool = False
-    ) -> ImagesAndKl:
-        """Stop denoising early, and predict x_0 in one differentiable step (ReFL)."""
-
-        def generate_batch(samples: Sequence[Sample], num_grad_steps_B: torch.Tensor) -> ImagesAndKl:
-            generators = make_generators([sample.seed for sample in samples])
-            # If all rows stop at the same step, its prediction is computed with gradients and need not be repeated.
-            steps_differ = len(num_grad_steps_B.unique()) > 1
-            backprop = TruncatedBackprop(
-                self._sampler.pipeline.scheduler,
-                self._sampler.rollout_steps,
-                num_grad_steps_B,
-                record_only=steps_differ,
-                stop_early=True,
-            )
-            with suppress(StopPipeline):
-                self._call_pipeline(samples, generators, backprop, "latent")
-            x_t, t_B, prediction = backprop.first_call
-            t_B = self._to_training_timesteps(t_B)
-            if steps_differ:
-                prediction = self._predict_guided(samples, x_t, t_B)
-            call = DenoiserCall(x_t, t_B, prediction)
-            return self._decode_prediction(call), self._compute_kl(samples, call, with_kl)
-
-        return self._generate_by_shape(generate_batch, samples, num_grad_steps_B)
-
-    def predict_renoised(
-        self, samples: Sequence[Sample], num_grad_steps_B: torch.Tensor, noisings: int, *, with_kl: bool = False
-    ) -> ImagesAndKl:
-        """Finish each image, then `noisings` times add noise and predict x_0 in one differentiable step (DRaFT-LV)."""
-
-        def generate_batch(samples: Sequence[Sample], num_grad_steps_B: torch.Tensor) -> ImagesAndKl:
-            generators = make_generators([sample.seed for sample in samples])
-            backprop = TruncatedBackprop(
-                self._sampler.pipeline.scheduler, self._sampler.rollout_steps, num_grad_steps_B, record_only=True
-            )
-            self._call_pipeline(samples, generators, backprop, "latent")
-            samples = _repeat_each(samples, noisings)
-            t_B = self._to_training_timesteps(backprop.first_call.t).repeat_interleave(noisings)
-            x0 = backprop.latents.float().repeat_interleave(noisings, 0)
-            noise = [torch.randn(x0.shape[1:], generator=g) for g in _repeat_each(generators, noisings)]
-            x_t, _ = self._runner.schedule.diffuse(x0, torch.stack(noise).to(x0.device), t_B)
-            call = DenoiserCall(x_t, t_B, self._predict_guided(samples, x_t, t_B))
-            images = self._decode_prediction(call)
-            kl_B = self._compute_kl(samples, call, with_kl)
-            # `_generate_by_shape` needs one result for each sample, so its repeats get an axis of their own.
-            return images.unflatten(0, (-1, noisings)), kl_B.unflatten(0, (-1, noisings))
-
-        images, kl = self._generate_by_shape(generate_batch, samples, num_grad_steps_B)
-        return images.flatten(0, 1), kl.flatten(0, 1)
-
-    def _to_training_timesteps(self, t_B: torch.Tensor) -> torch.Tensor:
-        """Round the timesteps of a scheduler if the model's noise schedule is discrete."""
-        return t_B if self._runner.schedule.is_flow_matching else t_B.round().long()
-
-    def _decode_prediction(self, call: DenoiserCall) -> torch.Tensor:
-        """Return the images of the x_0 that a denoiser call predicts."""
-        predicted_x0 = self._runner.schedule.x0(call.prediction.float(), call.x_t.float(), call.t)
-        return self._predictor.decode(predicted_x0)
-
-    def _generate_by_shape(
-        self, generate: Callable[..., ImagesAndKl], samples: Sequence[Sample], num_grad_steps_B: torch.Tensor
-    ) -> ImagesAndKl:
-        """Call `generate` with all rows, or once for each length if their prompt encodings differ in length."""
+        """Call `method` with all rows, or once for each length if their prompt encodings differ in length."""
 
         def generate_rows(rows: list[int]) -> Iterable[ImagesAndKl]:
-            images, kl_B = generate([samples[row] for row in rows], num_grad_steps_B[rows])
-            return zip(images.float(), kl_B, strict=True)
+            batch = [samples[row] for row in rows]
+            images, call = method(batch, num_grad_steps_B[rows])
+            repeats = len(images) // len(rows)
+            kl_B = self._compute_kl(_repeat_each(batch, repeats), call, with_kl)
+            return zip(images.float().split(repeats), kl_B.split(repeats), strict=True)
 
         vae = getattr(self._sampler.pipeline, "vae", None)  # pixel-space models (DDPM) have none
         if vae is not None and _compat.supports_gradient_checkpointing(vae):
@@ -131,7 +67,53 @@ class Rollouts:
         with self._runner.use_size(samples[0].size), tiling:
             results = run_by_shape(self._sampler.denoiser, generate_rows, range(len(samples)))
         images, kl = zip(*results, strict=True)
-        return torch.stack(images), torch.stack(kl)
+        return torch.cat(images), torch.cat(kl)
+
+    def generate(self, samples: Sequence[Sample], num_grad_steps_B: torch.Tensor) -> ImagesAndCall:
+        """Generate images with gradients through the last steps of sampling. See `ImagePolicy.rollout`."""
+        backprop = self._make_backprop(num_grad_steps_B)
+        output = self._call_pipeline(samples, make_generators([sample.seed for sample in samples]), backprop, "pt")
+        return self._runner.normalize_images(output), backprop.first_call
+
+    def predict_midway(self, samples: Sequence[Sample], num_grad_steps_B: torch.Tensor) -> ImagesAndCall:
+        """Stop denoising early, and predict x_0 in one differentiable step (ReFL)."""
+        # If all rows stop at the same step, its prediction is computed with gradients and need not be repeated.
+        steps_differ = len(num_grad_steps_B.unique()) > 1
+        backprop = self._make_backprop(num_grad_steps_B, record_only=steps_differ, stop_early=True)
+        with suppress(StopPipeline):
+            self._call_pipeline(samples, make_generators([sample.seed for sample in samples]), backprop, "latent")
+        x_t, t_B, prediction = backprop.first_call
+        t_B = self._to_training_timesteps(t_B)
+        if steps_differ:
+            prediction = self._predict_guided(samples, x_t, t_B)
+        return self._decode_prediction(DenoiserCall(x_t, t_B, prediction))
+
+    def predict_renoised(
+        self, samples: Sequence[Sample], num_grad_steps_B: torch.Tensor, noisings: int
+    ) -> ImagesAndCall:
+        """Finish each image, then `noisings` times add noise and predict x_0 in one differentiable step (DRaFT-LV)."""
+        generators = make_generators([sample.seed for sample in samples])
+        backprop = self._make_backprop(num_grad_steps_B, record_only=True)
+        self._call_pipeline(samples, generators, backprop, "latent")
+        t_B = self._to_training_timesteps(backprop.first_call.t).repeat_interleave(noisings)
+        x0 = backprop.latents.float().repeat_interleave(noisings, 0)
+        noise = [torch.randn(x0.shape[1:], generator=g) for g in _repeat_each(generators, noisings)]
+        x_t, _ = self._runner.schedule.diffuse(x0, torch.stack(noise).to(x0.device), t_B)
+        prediction = self._predict_guided(_repeat_each(samples, noisings), x_t, t_B)
+        return self._decode_prediction(DenoiserCall(x_t, t_B, prediction))
+
+    def _make_backprop(self, num_grad_steps_B: torch.Tensor, **options: bool) -> TruncatedBackprop:
+        scheduler = self._sampler.pipeline.scheduler
+        return TruncatedBackprop(scheduler, self._sampler.rollout_steps, num_grad_steps_B, **options)
+
+    def _to_training_timesteps(self, t_B: torch.Tensor) -> torch.Tensor:
+        """Round the timesteps of a scheduler if the model's noise schedule is discrete."""
+        return t_B if self._runner.schedule.is_flow_matching else t_B.round().long()
+
+    def _decode_prediction(self, call: DenoiserCall) -> ImagesAndCall:
+        """Return the images of the x_0 that a denoiser call predicts, and that call."""
+        predicted_x0 = self._runner.schedule.x0(call.prediction.float(), call.x_t.float(), call.t)
+        return self._predictor.decode(predicted_x0), call
 
     def _call_pipeline(
         self,
@@ -194,7 +176,4 @@ def check_differentiable(pipeline: DiffusionPipeline, denoiser: torch.nn.Module)
 
 def _repeat_each(items: Sequence[Any], times: int) -> list[Any]:
     """Repeat each item consecutively, like `torch.repeat_interleave`."""
-    repeated = []
-    for item in items:
-        repeated += [item] * times
-    return repeated
+    return [item for item in items for _ in range(times)]

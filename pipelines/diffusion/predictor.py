@@ -23,22 +23,11 @@ from raftdiff.runtime.devices.batches import is_out_of_memory
 from raftdiff.runtime.devices.memory import to_device
 from raftdiff.runtime.isolation import fork_global_rngs
 
-from .patches import (
-    autocast_denoiser,
-    override_latents,
-)
-from .prompts.arguments import (
-    EMPTY_PROMPT,
-    UnconditionalPrompt,
-    get_denoiser_input,
-)
+from .patches import autocast_denoiser, override_latents
+from .prompts.arguments import EMPTY_PROMPT, UnconditionalPrompt, get_denoiser_input
 from .prompts.ragged import RaggedBatchError, run_by_shape
 from .runner import PipelineRunner
-from .scheduler_patches import (
-    SingleStepScheduler,
-    use_next_timesteps,
-    use_scheduler,
-)
+from .scheduler_patches import SingleStepScheduler, use_next_timesteps, use_scheduler
 from .size_conditioning import condition_on_crops
 
 logger = logging.getLogger(__name__)
@@ -197,7 +186,7 @@ class Predictor:
         arguments = self._runner.arguments(prompts, guidance_scale)
         arguments |= {"generator": torch.Generator(self._runner.device), "output_type": output_type}
         with (
-            use_scheduler(self._pipeline, scheduler),
+            use_scheduler(self._pipeline, scheduler, scheduler.get_timesteps),
             override_latents(latents, self._pipeline) as extra_kwargs,
             self._reject_other_guidance(len(prompts)) if guidance_scale == 1 else nullcontext(),
         ):
@@ -236,7 +225,7 @@ class Predictor:
         arguments["generator"] = torch.Generator().manual_seed(0)
         arguments["output_type"] = "latent"
         with (
-            use_scheduler(self._pipeline, scheduler),
+            use_scheduler(self._pipeline, scheduler, scheduler.get_timesteps),
             self._runner.pause_counting(),
             self._reject_other_guidance(1),
         ):

@@ -22,7 +22,7 @@ import copy
 import functools
 import inspect
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any, NamedTuple
 
 import torch
@@ -56,13 +56,6 @@ def _with_signature(original: Callable[..., Any], replacement: Callable[..., Any
     """Give `replacement` the signature of `original`, because pipelines inspect it to choose their arguments."""
     # `wraps` sets attributes, which a `partial` accepts and a bound method does not.
     return functools.wraps(original)(functools.partial(replacement))
-
-
-def _patch_get_timesteps(pipeline: DiffusionPipeline, replacement: Callable[..., Any]) -> AbstractContextManager[None]:
-    """Return a context manager that replaces `get_timesteps`, if the pipeline has it (image-to-image, inpainting)."""
-    if getattr(pipeline, "get_timesteps", None) is None:
-        return nullcontext()
-    return patch_attribute(pipeline, "get_timesteps", replacement)
 
 
 def pass_generators(scheduler: SchedulerMixin, generators: Sequence[torch.Generator]) -> AbstractContextManager[None]:
@@ -173,20 +166,15 @@ class ConstantScheduler(SingleStepScheduler):
 
 
 @contextmanager
-def use_scheduler(pipeline: DiffusionPipeline, scheduler: SchedulerMixin) -> Iterator[None]:
-    """Replace the scheduler of a pipeline inside the context.
-
-    Args:
-        pipeline: the pipeline to patch.
-        scheduler: the replacement. A `SingleStepScheduler` also replaces the pipeline's `get_timesteps`.
-    """
+def use_scheduler(
+    pipeline: DiffusionPipeline, scheduler: SchedulerMixin, get_timesteps: Callable[..., Any]
+) -> Iterator[None]:
+    """Replace the scheduler of a pipeline inside the context, and its `get_timesteps` if it has that method."""
     original = pipeline.scheduler
     pipeline.scheduler = scheduler
-    timesteps_patch: AbstractContextManager[None] = nullcontext()
-    if isinstance(scheduler, SingleStepScheduler):
-        timesteps_patch = _patch_get_timesteps(pipeline, scheduler.get_timesteps)
+    skips_steps = getattr(pipeline, "get_timesteps", None) is not None  # image-to-image, inpainting
     try:
-        with timesteps_patch:
+        with patch_attribute(pipeline, "get_timesteps", get_timesteps) if skips_steps else nullcontext():
             yield
     finally:
         pipeline.scheduler = original
@@ -231,11 +219,8 @@ def capture_timesteps(pipeline: DiffusionPipeline) -> Iterator[SchedulerMixin]:
         raise StopPipeline
 
     scheduler.set_timesteps = set_timesteps
-    try:
-        with use_scheduler(pipeline, scheduler), _patch_get_timesteps(pipeline, get_timesteps):
-            yield scheduler
-    except StopPipeline:
-        pass
+    with suppress(StopPipeline), use_scheduler(pipeline, scheduler, get_timesteps):
+        yield scheduler
 
 
 # -- recording the steps of sampling -----------------------------------------------------------------------------------
@@ -434,8 +419,7 @@ class TruncatedBackprop:
             prediction=torch.stack([call.prediction for call in calls]),
         )
 
-    @contextmanager
-    def patch_pipeline(self, pipeline: DiffusionPipeline) -> Iterator[None]:
+    def patch_pipeline(self, pipeline: DiffusionPipeline) -> AbstractContextManager[None]:
         """Make a pipeline sample with the patched scheduler inside the context.
 
         Args:
@@ -450,8 +434,7 @@ class TruncatedBackprop:
             self._update_grad_mode()
             return output
 
-        with use_scheduler(pipeline, self.scheduler), _patch_get_timesteps(pipeline, get_timesteps):
-            yield
+        return use_scheduler(pipeline, self.scheduler, get_timesteps)
 
     def _set_timesteps(self, *args: object, **kwargs: object) -> None:
         self._original_set_timesteps(*args, **kwargs)

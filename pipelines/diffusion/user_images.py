@@ -63,9 +63,7 @@ class UserImageEncoder(OutputEncoder):
             # Probing a layout calls the denoiser, which all processes must do together.
             for size in filter(is_supported, sizes):
                 self._get_layout(size)
-        input_images = self._runner.input_images
-        required = [name for name in input_images.needed if name not in self._runner.call_kwargs]
-        columns = InputImageColumns(input_images.names, required, input_image_folder)
+        columns = InputImageColumns(self._sampler.image_arguments, self._sampler.required_images, input_image_folder)
         return load_images(data, pairs=pairs, sizes=sizes, wanted=wanted, inputs=columns, is_supported=is_supported)
 
     def _can_generate(self, size: Size) -> bool:
@@ -218,7 +216,7 @@ class UserImageEncoder(OutputEncoder):
         with torch.no_grad(), self._runner.use_size(size or ()), self._runner.pause_counting():
             arguments = self._runner.arguments(prompts, 1.0)
             try:
-                with use_scheduler(self._pipeline, scheduler), suppress(StopPipeline):
+                with use_scheduler(self._pipeline, scheduler, scheduler.get_timesteps), suppress(StopPipeline):
                     self._runner.call(arguments, steps=1, decode=capture_input)
             finally:
                 # Undo an upcast, as the pipeline would have done after decoding.

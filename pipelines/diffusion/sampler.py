@@ -35,7 +35,7 @@ from .prompts.arguments import UNLIMITED, get_token_limit
 from .prompts.encodings import hash_encoders
 from .prompts.ragged import run_by_shape
 from .runner import PipelineRunner
-from .sampler_checks import check_can_sample, check_sampling_settings
+from .sampler_checks import check_sampler
 from .scheduler_patches import TrajectoryRecorder
 
 logger = logging.getLogger(__name__)
@@ -129,8 +129,7 @@ class DiffusionSampler(PipelineSampler):
         """
         pipeline = prepare_pipeline(config, pipeline, device)
         sampler = cls(pipeline, **get_sampler_options(config, device or get_device(pipeline)))
-        probe = check_can_sample(sampler.runner, config, device)
-        check_sampling_settings(sampler.runner, config.sampling, probe)
+        check_sampler(sampler.runner, config, device)
         optimize_pipeline(pipeline, config.model)
         return sampler
 
@@ -205,33 +204,21 @@ class DiffusionSampler(PipelineSampler):
         if self.device.type != "cpu" and not self.runner.trains_encoders:
             self.runner.encode(prompts, self.num_inference_steps, self.guidance_scale)
 
-    @torch.no_grad()
     def sample_in_steps(self, prompts: Sequence[Prompt], seeds: Sequence[int], steps: int) -> list[Sample]:
         """Sample with another number of steps. See `Sampler.sample_in_steps`."""
-
-        def sample_rows(rows: slice) -> list[Sample]:
-            return self._sample_batch(prompts[rows], seeds[rows], self.guidance_scale, noise_level=None, steps=steps)
-
-        with self._speed_up_sampling(records_log_probs=False):
-            return self.run_batched(len(prompts), sample_rows)
+        with patch_attribute(self, "num_inference_steps", steps):
+            return self.sample(prompts, seeds)
 
     def _sample_batch(
-        self,
-        prompts: Sequence[Prompt],
-        seeds: Sequence[int],
-        guidance_scale: float,
-        noise_level: float | None,
-        steps: int | None = None,
+        self, prompts: Sequence[Prompt], seeds: Sequence[int], guidance_scale: float, noise_level: float | None
     ) -> list[Sample]:
-        num_steps = steps or self.num_inference_steps
-
         def sample_same_shape(rows: list[int]) -> list[Sample]:
             row_prompts = [prompts[row] for row in rows]
             row_seeds = [seeds[row] for row in rows]
             if noise_level is not None:
                 return self._sample_trajectories(row_prompts, row_seeds, guidance_scale, noise_level)
             generators = make_generators(row_seeds)
-            return self.runner.sample(row_prompts, row_seeds, generators, num_steps, guidance_scale)
+            return self.runner.sample(row_prompts, row_seeds, generators, self.num_inference_steps, guidance_scale)
 
         return run_by_shape(self.denoiser, sample_same_shape, range(len(prompts)))
 

@@ -41,26 +41,23 @@ class SchedulerProbe:
         return math.isnan(self.output_std) or self.output_std > MAX_LATENT_STD
 
 
-def check_can_sample(runner: PipelineRunner, config: RunConfig, device: torch.device | None) -> SchedulerProbe | None:
-    """Raise ConfigError if the pipeline cannot encode a prompt, or its scheduler fails.
+def check_sampler(
+    runner: PipelineRunner, config: RunConfig, device: torch.device | None, *, for_training: bool = False
+) -> None:
+    """Warn or raise ConfigError if the text encoders, the scheduler, the steps or the guidance do not suit the model.
 
-    Returns:
-        The probe of the scheduler, or None if it is skipped because the weights are not on `device` yet.
+    Until the weights are on `device`, the checks that call the pipeline are skipped, unless `model.scheduler` is set.
     """
     is_on_device = device in (None, runner.device)
     if is_on_device:
         _check_text_encoders(runner, config.sampling.num_inference_steps)
     if config.model.scheduler or is_on_device:  # on the CPU, the check would take minutes for a large model
-        return _check_scheduler(runner, config)
-    return None
-
-
-def check_sampling_settings(runner: PipelineRunner, sampling: SamplingConfig, probe: SchedulerProbe | None) -> None:
-    """Warn or raise ConfigError if the steps or the guidance do not suit the model."""
-    if probe is not None:
-        _check_first_timestep(runner, probe.timesteps)
-        _check_rollout_steps(runner, sampling)
-    _check_distilled_settings(runner, sampling)
+        timesteps = _check_scheduler(runner, config).timesteps
+        if for_training:
+            _check_timestep_range(runner, timesteps)
+        _check_first_timestep(runner, timesteps)
+        _check_rollout_steps(runner, config.sampling)
+    _check_distilled_settings(runner, config.sampling)
 
 
 def _probe_scheduler(runner: PipelineRunner, steps: int) -> SchedulerProbe:
@@ -124,6 +121,18 @@ def _check_scheduler(runner: PipelineRunner, config: RunConfig) -> SchedulerProb
             f"gives {result} on this model's noise schedule; set more steps, or model.scheduler: {suggestion}"
         )
     return probe
+
+
+def _check_timestep_range(runner: PipelineRunner, timesteps: torch.Tensor) -> None:
+    """Raise ConfigError unless the timesteps of sampling, [T], descend within the range of training."""
+    first = float(timesteps[0])
+    last = float(timesteps[-1])
+    if not 0 <= round(last) <= round(first) <= runner.schedule.steps:
+        raise ConfigError(
+            f"{type(runner.pipeline.scheduler).__name__} samples at timesteps from {first:.4g} to {last:.4g}, but "
+            f"training takes {runner.schedule.steps} for pure noise and 0 for a clean image: choose another "
+            "model.path or model.scheduler"
+        )
 
 
 def _check_first_timestep(runner: PipelineRunner, timesteps: torch.Tensor) -> None:

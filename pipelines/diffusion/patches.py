@@ -90,8 +90,7 @@ def cast_inputs(pipeline: DiffusionPipeline, denoiser: torch.nn.Module) -> Itera
         modules.append(pipeline.controlnet)
     with ExitStack() as stack:
         for module in modules:
-            hook = module.register_forward_pre_hook(_cast_to_module_dtype, with_kwargs=True)
-            stack.callback(hook.remove)
+            stack.enter_context(module.register_forward_pre_hook(_cast_to_module_dtype, with_kwargs=True))
         if vae is not None:
             stack.enter_context(_cast_decoder_input(vae, denoiser_dtype))
         yield
@@ -134,8 +133,7 @@ def autocast_denoiser(
     return patch_attribute(denoiser, "forward", autocast(denoiser.forward))
 
 
-@contextmanager
-def checkpoint_denoiser(denoiser: torch.nn.Module) -> Iterator[None]:
+def checkpoint_denoiser(denoiser: torch.nn.Module) -> AbstractContextManager[None]:
     """Apply activation checkpointing to whole forward passes of the denoiser, inside the context.
 
     A pass with gradients keeps only its inputs, and the backward pass recomputes it.
@@ -148,8 +146,7 @@ def checkpoint_denoiser(denoiser: torch.nn.Module) -> Iterator[None]:
             return original(*args, **kwargs)
         return checkpoint(original, *args, use_reentrant=False, **kwargs)
 
-    with patch_attribute(denoiser, "forward", forward):
-        yield
+    return patch_attribute(denoiser, "forward", forward)
 
 
 # -- the VAE -----------------------------------------------------------------------------------------------------------

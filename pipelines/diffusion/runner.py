@@ -22,7 +22,6 @@ import logging
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from pathlib import Path
 
 import torch
 from diffusers import DiffusionPipeline, ModularPipeline, SchedulerMixin
@@ -40,13 +39,7 @@ from .configuration import unwrap_compiled
 from .families import get_family
 from .guidance import GuidanceArgument
 from .introspection import check_pipeline, get_encode_method_name
-from .patches import (
-    autocast_denoiser,
-    can_overflow,
-    cast_inputs,
-    make_safe_decode,
-    pin_execution_device,
-)
+from .patches import autocast_denoiser, can_overflow, cast_inputs, make_safe_decode, pin_execution_device
 from .prompts.arguments import (
     EMPTY_PROMPT,
     ImageArguments,
@@ -59,12 +52,7 @@ from .prompts.image_encodings import cache_image_encodings
 from .prompts.ragged import run_by_shape
 from .prompts.record import PromptCache
 from .schedule import NoiseSchedule
-from .scheduler_patches import (
-    TrajectoryRecorder,
-    capture_timesteps,
-    pass_generators,
-    record_steps,
-)
+from .scheduler_patches import TrajectoryRecorder, capture_timesteps, pass_generators, record_steps
 
 logger = logging.getLogger(__name__)
 
@@ -121,8 +109,6 @@ class PipelineRunner:
         self.family = get_family(pipeline)
         self.call_kwargs: Kwargs = {**self.family.call_kwargs, **call_kwargs}
         self.trains_encoders = trains_encoders
-        self.identify_encoder_lora: Callable[[], str] = str
-        """See `PromptCache`. A policy replaces it when it attaches its LoRA."""
         self._mixed_dtypes = mixed_dtypes
         self._progress_context = progress_context
         self._schedules: dict[tuple, tuple[torch.Tensor, float | None]] = {}  # by image size and number of steps
@@ -136,24 +122,11 @@ class PipelineRunner:
             pipeline.vae = getattr(pipeline, self.family.vae_alias)
         self._encode_method_name = get_encode_method_name(pipeline) or ""
         self.input_images = ImageArguments(pipeline, self._probe_input_shape)
-        self.set_prompt_cache(None)
+        self._encode_signature = inspect.signature(getattr(pipeline, self._encode_method_name))
+        is_batched = not isinstance(pipeline, ModularPipeline)
+        self.prompts = PromptCache(self._encode_signature, batched=is_batched, trains_encoders=trains_encoders)
         if can_overflow(getattr(pipeline, "vae", None)):
             logger.info("the VAE is in fp16, where it can overflow: it decodes in fp32")
-
-    def set_prompt_cache(self, folder: Path | None) -> None:
-        """Replace the cache of prompt encodings."""
-        encode_prompt = getattr(self.pipeline, self._encode_method_name)
-        batched = not isinstance(self.pipeline, ModularPipeline)
-        self.prompts = PromptCache(
-            inspect.signature(encode_prompt),
-            folder,
-            batched=batched,
-            trains_encoders=self.trains_encoders,
-            identify_lora=self._identify_encoder_lora,
-        )
-
-    def _identify_encoder_lora(self) -> str:
-        return self.identify_encoder_lora()
 
     @functools.cached_property
     def schedule(self) -> NoiseSchedule:
@@ -265,8 +238,7 @@ class PipelineRunner:
         cached_encode_prompt = functools.partial(self.prompts.replay, encode_prompt, self.device)
         with ExitStack() as stack:
             for hook in (self._count_passes, repeat_timesteps):
-                handle = self.denoiser.register_forward_pre_hook(hook, with_kwargs=True)
-                stack.callback(handle.remove)
+                stack.enter_context(self.denoiser.register_forward_pre_hook(hook, with_kwargs=True))
             stack.enter_context(patch_attribute(self.pipeline, self._encode_method_name, cached_encode_prompt))
             stack.enter_context(self.guidance.patch_guiders(guidance_scale))
             if self.family.has_watermark:
@@ -289,13 +261,8 @@ class PipelineRunner:
     @contextmanager
     def pause_counting(self) -> Iterator[None]:
         """Leave the calls inside the context out of `passes` and `decodes`, because checks are not work of the run."""
-        passes = self.passes
-        decodes = self.decodes
-        try:
+        with patch_attribute(self, "passes", self.passes), patch_attribute(self, "decodes", self.decodes):
             yield
-        finally:
-            self.passes = passes
-            self.decodes = decodes
 
     # -- sampling -------------------------------------------------------------------------------------------------
 
@@ -457,8 +424,7 @@ class PipelineRunner:
             The tensors that the call would have added to the cache, on the CPU.
         """
         arguments = self.input_images.make_probe_arguments(self.size) | self._text_arguments([PROBE_PROMPT])
-        encode_prompt = getattr(self.pipeline, self._encode_method_name)
-        probe_cache = PromptCache(inspect.signature(encode_prompt))
+        probe_cache = PromptCache(self._encode_signature)
         with (
             patch_attribute(self, "prompts", probe_cache),
             self.pause_counting(),

@@ -141,7 +141,7 @@ class DiffusionSampler(PipelineSampler):
         encoder_hash = hash_encoders(self.pipeline, input_images=runner.input_images.encodes)
         batcher = AdaptiveBatcher(1, self.batch_size_label, self.memory_advice)  # for its error if memory runs out
         [probe] = batcher.run(1, lambda _: [runner.probe_encoders(self.num_inference_steps)])
-        runner.set_prompt_cache(open_verified(cache, f"prompts-{encoder_hash}", about, probe))
+        runner.prompts.reset(open_verified(cache, f"prompts-{encoder_hash}", about, probe))
 
     # -- checks ---------------------------------------------------------------------------------------------------
 

@@ -76,7 +76,7 @@ def test_gradient_matches_full_rollout(family: str, way: str, guidance: float):
     policy = make_perturbed_policy(family, guidance=guidance)
     for module in list_modules(policy.pipeline):
         module.double()  # a difference of two images in fp32 is mostly rounding, which depends on the processor
-    policy.runner.set_prompt_cache(None)  # it has the empty prompt in fp32
+    policy.runner.prompts.reset()  # it has the empty prompt in fp32
     every = torch.tensor([3, 3])  # a leap over all steps starts from noise, which has no gradient
     exact, measured = compute_slopes(policy, lambda: getattr(policy, way)(SAMPLES, every)[0], 0.01)
     assert exact == pytest.approx(measured, rel=2e-3)  # the images themselves are rounded to fp32: 2e-4

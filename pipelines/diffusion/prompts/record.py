@@ -33,32 +33,27 @@ class PromptCache:
 
     Args:
         signature: the signature of the pipeline's `encode_prompt`.
-        folder: where to store the encodings on disk, so that other runs and processes can use them.
         batched: whether `encode_prompt` is faster for a batch than for its prompts one by one.
         trains_encoders: whether the text encoders are trained or switch LoRAs. Encodings are then cached for a single
             call only, and may have gradients.
-        identify_lora: returns a hash of the frozen LoRA that the text encoders apply now, or an empty string.
     """
 
-    def __init__(
-        self,
-        signature: inspect.Signature,
-        folder: Path | None = None,
-        *,
-        batched: bool = True,
-        trains_encoders: bool = False,
-        identify_lora: Callable[[], str] = str,
-    ):
-        self._identify_lora = identify_lora
+    def __init__(self, signature: inspect.Signature, *, batched: bool = True, trains_encoders: bool = False):
+        self.identify_lora: Callable[[], str] = str
+        """Returns a hash of the frozen LoRA that the text encoders apply now, or "". A policy replaces it."""
         self._batched = batched
         self._signature = signature
         self._last_batch_size = 1
-        self._row_encoders: dict[tuple, _RowEncoder] = {}
         self._guidance_argument = next((name for name in GUIDANCE_THRESHOLDS if name in signature.parameters), None)
-        self.encodings = EncodingCache(folder)
         self.trains_encoders = trains_encoders
         self.negative_by_second_call = self._guidance_argument is None
         """Whether the pipeline encodes the negative prompt in a second call, like any prompt (FLUX, Qwen-Image)."""
+        self.reset()
+
+    def reset(self, folder: Path | None = None) -> None:
+        """Forget the encodings in memory. With a `folder`, share them there with other runs and processes."""
+        self.encodings = EncodingCache(folder)
+        self._row_encoders: dict[tuple, _RowEncoder] = {}
 
     def replay(self, encode: Callable[..., Any], device: torch.device, /, *args, **kwargs) -> Any:
         """Compute `encode(*args, **kwargs)` from the cache, encoding only the prompts that are new.
@@ -119,7 +114,7 @@ class PromptCache:
     def _get_row_encoder(self, settings: tuple) -> _RowEncoder:
         if self.trains_encoders:
             return _RowEncoder(EncodingCache(), settings)
-        if lora := self._identify_lora():
+        if lora := self.identify_lora():
             settings = (*settings, ("lora", lora))
         return self._row_encoders.setdefault(settings, _RowEncoder(self.encodings, settings))
 
@@ -319,10 +314,7 @@ def _collate(values: Sequence[Any], *, branches_in_batch: bool) -> Any:
     first = values[0]
     if isinstance(first, list) and first:  # without guidance, a negative output is an empty list or None
         if len(first) == 1:  # one item per prompt
-            items = []
-            for value in values:
-                items.extend(value)
-            return items
+            return [item for value in values for item in value]
         return [_collate(layer, branches_in_batch=branches_in_batch) for layer in zip(*values, strict=True)]
     if isinstance(first, torch.Tensor) and first.dim() > 0:
         if branches_in_batch:

@@ -6,10 +6,7 @@ import logging
 import math
 
 import torch
-from transformers import (
-    CompileConfig,
-    PreTrainedModel,
-)
+from transformers import CompileConfig, PreTrainedModel
 
 from raftdiff.core.policy import Kwargs
 from raftdiff.pipelines.pipeline_utils import raise_recompile_limit

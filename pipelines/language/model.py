@@ -304,10 +304,8 @@ def enable_gradient_checkpointing(model: PreTrainedModel) -> None:
     Raises:
         ConfigError: the model does not support gradient checkpointing.
     """
-    # Newer versions of transformers warn about the old name.
-    enable = getattr(model, "activation_checkpointing_enable", None) or model.gradient_checkpointing_enable
     try:
-        enable({"use_reentrant": False})
+        model.activation_checkpointing_enable({"use_reentrant": False})
     except ValueError as error:
         raise ConfigError(
             f"model.gradient_checkpointing: {type(model).__name__} does not support it; remove the setting"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
 from functools import cached_property, partial
@@ -66,9 +66,6 @@ LM_ATTENTION_MODULES = [
 ]
 LARGE_LOGIT = 32  # logits of this magnitude are common, and rounding errors grow with the magnitude
 VALUE_HEAD_PREFIX = "value_head."  # of its keys in the adapter state
-
-TemperatureFn = Callable[[Sequence[Sample]], torch.Tensor]
-"""Returns the temperature of each sample, [B]."""
 
 
 class LanguagePolicy(PipelinePolicy, TextPolicy):
@@ -165,15 +162,7 @@ class LanguagePolicy(PipelinePolicy, TextPolicy):
         value_BT = self.log_prob_and_value(samples)[1].cpu()
         with self.reference():
             reference_BT = self.log_prob(samples, [None] * len(samples)).cpu()
-        updated = []
-        for sample, value_T, reference_T in zip(samples, value_BT, reference_BT, strict=True):
-            completion = get_completion(sample)
-            length = len(completion.tokens_T)
-            completion = replace(
-                completion, value_T=value_T[:length].clone(), reference_log_prob_T=reference_T[:length].clone()
-            )
-            updated.append(replace(sample, completion=completion))
-        return updated
+        return update_completions(samples, value_T=value_BT, reference_log_prob_T=reference_BT)
 
     # -- training -------------------------------------------------------------------------------------------------
 
@@ -198,11 +187,11 @@ class LanguagePolicy(PipelinePolicy, TextPolicy):
         Returns:
             The log-probabilities, float32 [B, T], 0 beyond the end of a completion.
         """
-        return self._log_prob(samples, _get_unit_temperatures)
+        return self._log_prob(samples, tempered=False)
 
     def log_prob(self, samples: Sequence[Sample], steps: Sequence[int | None]) -> torch.Tensor:
         """Compute `token_log_prob` at each sample's sampling temperature. See `TextPolicy.log_prob`."""
-        return self._log_prob(samples, _get_sampling_temperatures)
+        return self._log_prob(samples, tempered=True)
 
     def next_token_log_prob(self, sample: Sample, *, jitter: float = 0.0) -> torch.Tensor:
         """Compute the distribution of each token, [T, V]. See `TextPolicy.next_token_log_prob`."""
@@ -239,13 +228,13 @@ class LanguagePolicy(PipelinePolicy, TextPolicy):
         assert self._value_head is not None
         logits_NV, hidden_ND = self._forward(samples)
         value_N = self._value_head(hidden_ND.float())[:, 0]
-        log_prob_BT = self._log_prob_from_logits(logits_NV, samples, _get_sampling_temperatures(samples))
+        log_prob_BT = self._log_prob_from_logits(logits_NV, samples, tempered=True)
         return log_prob_BT, self._unflatten(value_N, samples)
 
     def cache_reference(self, batches: Iterable[Sequence[Sample]]) -> None:
         """Reset the cache of reference log-probabilities to these batches. See `Policy.cache_reference`."""
         self._reference_batches: dict[str, Sequence[Sample]] = {}  # by sample id
-        self._reference_cache: dict[tuple[str, TemperatureFn], torch.Tensor] = {}
+        self._reference_cache: dict[tuple[str, bool], torch.Tensor] = {}  # by sample id and `tempered`
         if is_sharded(self.model):  # under FSDP all ranks must run every forward pass, so none may skip one
             return
         for batch in batches:
@@ -258,31 +247,27 @@ class LanguagePolicy(PipelinePolicy, TextPolicy):
         with patch_attribute(self, "_in_reference", True), super().reference():
             yield
 
-    def _log_prob(self, samples: Sequence[Sample], temperature_fn: TemperatureFn) -> torch.Tensor:
+    def _log_prob(self, samples: Sequence[Sample], *, tempered: bool) -> torch.Tensor:
         """Return token log-probabilities, float32 [B, T]. Those of the reference come from its cache if possible."""
         use_cache = self._in_reference and all(sample.id in self._reference_batches for sample in samples)
         if not use_cache:
-            return self._compute_log_prob(samples, temperature_fn)
+            return self._log_prob_from_logits(self._forward(samples)[0], samples, tempered=tempered)
         for sample in samples:
-            if (sample.id, temperature_fn) not in self._reference_cache:
-                self._fill_reference_cache(self._reference_batches[sample.id], temperature_fn)
-        rows = [self._reference_cache[sample.id, temperature_fn] for sample in samples]
-        return pad_sequence(rows, batch_first=True)
+            if (sample.id, tempered) not in self._reference_cache:
+                self._fill_reference_cache(self._reference_batches[sample.id], tempered=tempered)
+        return pad_sequence([self._reference_cache[sample.id, tempered] for sample in samples], batch_first=True)
 
-    def _fill_reference_cache(self, batch: Sequence[Sample], temperature_fn: TemperatureFn) -> None:
-        log_prob_BT = self._compute_log_prob(batch, temperature_fn).detach()
+    def _fill_reference_cache(self, batch: Sequence[Sample], *, tempered: bool) -> None:
+        log_prob_BT = self._log_prob_from_logits(self._forward(batch)[0], batch, tempered=tempered).detach()
         for sample, log_prob_T in zip(batch, log_prob_BT, strict=True):
             length = len(get_completion(sample).tokens_T)
-            self._reference_cache[sample.id, temperature_fn] = log_prob_T[:length]
-
-    def _compute_log_prob(self, samples: Sequence[Sample], temperature_fn: TemperatureFn) -> torch.Tensor:
-        logits_NV = self._forward(samples)[0]
-        return self._log_prob_from_logits(logits_NV, samples, temperature_fn(samples))
+            self._reference_cache[sample.id, tempered] = log_prob_T[:length]
 
     def _log_prob_from_logits(
-        self, logits_NV: torch.Tensor, samples: Sequence[Sample], temperature_B: torch.Tensor
+        self, logits_NV: torch.Tensor, samples: Sequence[Sample], *, tempered: bool
     ) -> torch.Tensor:
-        """Return the log-probabilities of the completion tokens, float32 [B, T], padded with 0."""
+        """Return the tokens' log-probabilities, float32 [B, T], at the temperature of sampling if `tempered`, or 1."""
+        temperature_B = torch.tensor([get_completion(sample).temperature if tempered else 1.0 for sample in samples])
         completions = _get_completion_tokens(samples)
         length_B = torch.tensor([len(tokens_T) for tokens_T in completions])
         tokens_N = to_device(torch.cat(completions), self.device)
@@ -445,12 +430,15 @@ def _get_completion_tokens(samples: Sequence[Sample]) -> list[torch.Tensor]:
     return [get_completion(sample).tokens_T for sample in samples]
 
 
-def _get_sampling_temperatures(samples: Sequence[Sample]) -> torch.Tensor:
-    return torch.tensor([get_completion(sample).temperature for sample in samples])
-
-
-def _get_unit_temperatures(samples: Sequence[Sample]) -> torch.Tensor:
-    return torch.ones(len(samples))
+def update_completions(samples: Sequence[Sample], **values_BT: torch.Tensor) -> list[Sample]:
+    """Return the samples with fields of their completions set to the rows of these values, without the padding."""
+    updated = []
+    for row, sample in enumerate(samples):
+        completion = get_completion(sample)
+        length = len(completion.tokens_T)
+        fields: Kwargs = {name: value_BT[row, :length].clone() for name, value_BT in values_BT.items()}
+        updated.append(replace(sample, completion=replace(completion, **fields)))
+    return updated
 
 
 def _build_value_head(model: PreTrainedModel) -> torch.nn.Linear:

@@ -10,7 +10,6 @@ import hashlib
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
@@ -25,7 +24,7 @@ from raftdiff.runtime.network.endpoint import Endpoint, NotFoundError
 from raftdiff.storage.files import remove
 from raftdiff.storage.manifests import publish_folder
 
-from .policy import LanguagePolicy
+from .policy import LanguagePolicy, update_completions
 from .served import NEUTRAL_SAMPLING_PARAMS, STOP_REASONS, CompletionClient
 
 logger = logging.getLogger(__name__)
@@ -139,12 +138,7 @@ class ServedPolicy(LanguagePolicy):
     def _recompute_log_probs(self, samples: Sequence[Sample]) -> list[Sample]:
         """Return the samples with local log-probabilities, and with values if there is a value head."""
         log_prob_BT = self.log_prob(samples, [None] * len(samples)).cpu()
-        updated = []
-        for sample, log_prob_T in zip(samples, log_prob_BT, strict=True):
-            assert sample.completion is not None
-            length = len(sample.completion.tokens_T)
-            completion = replace(sample.completion, log_prob_T=log_prob_T[:length].clone())
-            updated.append(replace(sample, completion=completion))
+        updated = update_completions(samples, log_prob_T=log_prob_BT)
         return updated if self._value_head is None else self._add_values(updated)
 
 

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import torch
-from transformers import (
-    LogitsProcessor,
-)
+from transformers import LogitsProcessor
 
 from raftdiff.runtime.devices.memory import to_device
 

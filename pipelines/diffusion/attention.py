@@ -76,11 +76,7 @@ def get_attention_api(denoiser: ModelMixin) -> str | None:
         `dispatch` for `set_attention_backend`, `xformers` for `enable_xformers_memory_efficient_attention`, or None if
         neither works.
     """
-    attention_processors = []
-    for module in denoiser.modules():
-        processor = getattr(module, "processor", None)
-        if processor is not None:
-            attention_processors.append(processor)
+    attention_processors = [module.processor for module in denoiser.modules() if getattr(module, "processor", None)]
     if not attention_processors:
         return None
     # Newer families, such as FLUX and Qwen-Image.

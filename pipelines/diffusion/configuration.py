@@ -52,9 +52,9 @@ def configure_pipeline(
     device = device or get_device(pipeline)
     _check_offloading(pipeline, denoiser)
     _check_hooks(denoiser)
-    _check_size(pipeline, denoiser, "model", model)
+    _check_size(pipeline, "model", model)
     for index, size in enumerate(sizes):
-        _check_size(pipeline, denoiser, f"sampling.sizes[{index}]", size)
+        _check_size(pipeline, f"sampling.sizes[{index}]", size)
     _check_call_kwargs(pipeline, model.call_kwargs)
 
     clip_skip = model.call_kwargs.get("clip_skip")
@@ -128,11 +128,9 @@ def _patch_clip_skip(pipeline: DiffusionPipeline) -> None:
         encoder.__dict__.setdefault("text_model", encoder)
 
 
-def _check_size(
-    pipeline: DiffusionPipeline, denoiser: ModelMixin, section: str, settings: ModelConfig | ImageSize
-) -> None:
+def _check_size(pipeline: DiffusionPipeline, section: str, settings: ModelConfig | ImageSize) -> None:
     """Raise ConfigError for a height or width that the pipeline would reject or round."""
-    multiple = get_size_multiple(pipeline, denoiser)
+    multiple = get_size_multiple(pipeline, get_denoiser(pipeline))
     for name, size in (("height", settings.height), ("width", settings.width)):
         if size is None or size % multiple == 0:
             continue

@@ -69,6 +69,10 @@ AUTO_ADJUST_ARGUMENTS = (
 )
 """Pipeline arguments to turn off. They change the requested size, or let a language model rewrite the prompt, which
 training would repeat in every step."""
+TWO_DENOISERS_REASON = (
+    "has a second denoiser for unconditional predictions, and raftdiff trains one; choose a model with a single "
+    "denoiser"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -194,6 +198,7 @@ def _detect_family(pipeline: Any, pipeline_class: type) -> Family:
     parameters = inspect.signature(pipeline_class.__call__).parameters
     has_movq = hasattr(pipeline, "movq")  # Kandinsky
     is_pixel_space = getattr(pipeline, "vae", None) is None  # DDPM
+    has_two_denoisers = getattr(pipeline, "unconditional_transformer", None) is not None  # Ideogram 4
     transformer_config = getattr(getattr(pipeline, "transformer", None), "config", None)
     scheduler_config = getattr(getattr(pipeline, "scheduler", None), "config", {})
     return Family(
@@ -208,15 +213,5 @@ def _detect_family(pipeline: Any, pipeline_class: type) -> Family:
         vae_alias="movq" if has_movq else None,
         needs_denormalizing=has_movq or is_pixel_space,
         upcasts_vae=hasattr(pipeline, "upcast_vae"),  # SDXL, Kolors, AuraFlow
-        unsupported_reason=_detect_second_denoiser(pipeline),
+        unsupported_reason=TWO_DENOISERS_REASON if has_two_denoisers else None,
     )
-
-
-def _detect_second_denoiser(pipeline: Any) -> str | None:
-    """Return the `unsupported_reason` of a pipeline with two denoisers, or None if it has one."""
-    if getattr(pipeline, "unconditional_transformer", None) is not None:  # Ideogram 4
-        return (
-            "has a second denoiser for unconditional predictions, and raftdiff trains one; choose a model with a "
-            "single denoiser"
-        )
-    return None

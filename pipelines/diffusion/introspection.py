@@ -57,12 +57,11 @@ def _find_unsupported_reason(pipeline: DiffusionPipeline) -> str | None:
     if "prompt" not in inspect.signature(getattr(pipeline, encode_method_name)).parameters:  # DreamLite
         return "encodes each prompt together with the negative one, and training needs it alone; choose another model"
 
-    required = []
+    missing = []
     for name, parameter in parameters.items():
-        if parameter.default is parameter.empty and parameter.kind is parameter.POSITIONAL_OR_KEYWORD:
-            required.append(name)
-    required = required[1:]  # without `self`
-    missing = [name for name in required if name != "prompt" and not name.endswith(("image", "images"))]
+        is_required = parameter.default is parameter.empty and parameter.kind is parameter.POSITIONAL_OR_KEYWORD
+        if is_required and name not in ("self", "prompt") and not name.endswith(("image", "images")):
+            missing.append(name)
     if missing:  # Kandinsky 2 needs the embeddings of its prior
         return f"also needs {' and '.join(missing)}, which prompts do not provide; choose a model that needs only text"
     if not hasattr(pipeline, "prepare_latents") and "latents" not in parameters:  # DeepFloyd IF
@@ -77,6 +76,12 @@ def get_sample_size(denoiser: ModelMixin) -> tuple[int, int]:
         return sample_size, sample_size
     height, width = sample_size
     return height, width
+
+
+def get_default_side(pipeline: DiffusionPipeline) -> int | None:
+    """Return the side in pixels of the square images that a pipeline generates by default, if its denoiser tells."""
+    sample_size = get_denoiser(pipeline).config.get("sample_size")
+    return sample_size * getattr(pipeline, "vae_scale_factor", 1) if isinstance(sample_size, int) else None
 
 
 def get_encode_method_name(pipeline: DiffusionPipeline) -> str | None:

@@ -21,6 +21,8 @@ from raftdiff.runtime.devices.gpu_memory import get_available_memory
 from raftdiff.runtime.devices.mapped_tensors import has_quantized_weights, map_weights
 from raftdiff.runtime.devices.memory import list_modules, list_text_encoders
 
+from .introspection import get_default_side
+
 logger = logging.getLogger(__name__)
 
 LARGE_DENOISER_PARAMETERS = 1e9  # between those of SD 1.5 and SDXL
@@ -34,24 +36,9 @@ def configure_memory(
     pipeline: DiffusionPipeline, model: ModelConfig, device: torch.device, sizes: Sequence[ImageSize]
 ) -> None:
     """Apply all memory settings to a pipeline, in place. See `configure_pipeline`."""
-    _enable_memory_savers(pipeline, model)
-    vae = getattr(pipeline, "vae", None)
-    if model.vae_tiling:
-        _enable_feature(vae, "enable_tiling", "vae_tiling")
-    if getattr(vae, "use_tiling", False):
-        tile_size = _enlarge_tiles(vae)
-        _warn_if_tiled(pipeline, get_denoiser(pipeline), sizes or [model], tile_size)
-    if model.offload in ("stages", "components") and device.type == "cpu":
-        # Not an error, so that a run from a GPU can be exported and sampled without one.
-        logger.warning("model.offload has no effect, because the pipeline is on the CPU")
-    elif model.offload == "components":
-        offload_components(pipeline, device)
-
-
-def _enable_memory_savers(pipeline: DiffusionPipeline, model: ModelConfig) -> None:
-    """Apply `model.vae_slicing` and `model.gradient_checkpointing`. Without a plan, large models get both."""
     denoiser = get_denoiser(pipeline)
     vae = getattr(pipeline, "vae", None)
+    # Unless the user or a plan has chosen, large models get VAE slicing and gradient checkpointing.
     is_large = sum(weight.numel() for weight in denoiser.parameters()) > LARGE_DENOISER_PARAMETERS
     slices = is_large and hasattr(vae, "use_slicing") if model.vae_slicing is None else model.vae_slicing
     checkpoints = model.gradient_checkpointing
@@ -61,6 +48,16 @@ def _enable_memory_savers(pipeline: DiffusionPipeline, model: ModelConfig) -> No
         _enable_feature(vae, "enable_slicing", "vae_slicing")
     if checkpoints:
         _enable_feature(denoiser, "enable_gradient_checkpointing", "gradient_checkpointing")
+    if model.vae_tiling:
+        _enable_feature(vae, "enable_tiling", "vae_tiling")
+    if getattr(vae, "use_tiling", False):
+        tile_size = _enlarge_tiles(vae)
+        _warn_if_tiled(pipeline, sizes or [model], tile_size)
+    if model.offload in ("stages", "components") and device.type == "cpu":
+        # Not an error, so that a run from a GPU can be exported and sampled without one.
+        logger.warning("model.offload has no effect, because the pipeline is on the CPU")
+    elif model.offload == "components":
+        offload_components(pipeline, device)
 
 
 def _enable_feature(component: ModelMixin | None, method: str, setting: str) -> None:
@@ -85,15 +82,10 @@ def _enlarge_tiles(vae: ModelMixin) -> int:
     return factor * tile_size
 
 
-def _warn_if_tiled(
-    pipeline: DiffusionPipeline, denoiser: ModelMixin, sizes: Sequence[ModelConfig | ImageSize], tile_size: int
-) -> None:
+def _warn_if_tiled(pipeline: DiffusionPipeline, sizes: Sequence[ModelConfig | ImageSize], tile_size: int) -> None:
     """Warn if any image is larger than a tile, because tiling changes the images that rewards score."""
-    sample_size = denoiser.config.get("sample_size")
-    default_side = sample_size * getattr(pipeline, "vae_scale_factor", 1) if isinstance(sample_size, int) else 0
-    longest_side = 0
-    for size in sizes:
-        longest_side = max(longest_side, size.height or default_side, size.width or default_side)
+    default_side = get_default_side(pipeline) or 0
+    longest_side = max(side or default_side for size in sizes for side in (size.height, size.width))
     if longest_side > tile_size:
         logger.warning(
             "images of %d pixels are decoded in tiles of %d, which changes them and their rewards: turn VAE tiling off "

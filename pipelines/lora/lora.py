@@ -474,14 +474,10 @@ class Lora(Adapter):
     @contextmanager
     def _disable_scaling(self) -> Iterator[None]:
         """Context manager that sets the scale of each layer to 1."""
-        scales = self._get_scales()
-        for _, layer in self._layers:
-            layer.scaling[ADAPTER_NAME] = 1.0
-        try:
+        with ExitStack() as stack:
+            for _, layer in self._layers:
+                stack.enter_context(patch_attribute(layer, "scaling", layer.scaling | {ADAPTER_NAME: 1.0}))
             yield
-        finally:
-            for name, layer in self._layers:
-                layer.scaling[ADAPTER_NAME] = scales[name]
 
     def _load_saved(self, path: Path) -> None:
         """Load a saved folder as a user would, with diffusers or else with peft, and a kohya file with `read_lora`."""
@@ -655,9 +651,7 @@ def _list_lora_parameters(model: torch.nn.Module) -> list[torch.nn.Parameter]:
 
 def _read_coarsest_dtype(path: Path) -> torch.dtype:
     """Return the least precise dtype among the tensors of a saved LoRA."""
-    dtypes: set[torch.dtype] = set()
-    for file in list_weight_files(path):
-        dtypes.update(tensor.dtype for tensor in load_file(file).values())
+    dtypes = {tensor.dtype for file in list_weight_files(path) for tensor in load_file(file).values()}
     return max(dtypes, key=lambda dtype: torch.finfo(dtype).eps)
 
 

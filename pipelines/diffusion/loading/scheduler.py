@@ -9,7 +9,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from diffusers import DiffusionPipeline, SchedulerMixin
+import diffusers
+from diffusers import DDIMScheduler, DiffusionPipeline, SchedulerMixin
 
 from raftdiff.config.schema import MAX_DISTILLED_STEPS_AT_DEFAULT_GUIDANCE, ModelConfig
 from raftdiff.core.errors import ConfigError, MissingExtraError, truncate
@@ -65,8 +66,6 @@ def build_scheduler(name: str, pipeline: DiffusionPipeline) -> SchedulerMixin:
         ConfigError: there is no such scheduler, or it does not support the model's noise schedule.
         MissingExtraError: the scheduler needs a package that is not installed.
     """
-    import diffusers
-
     current = pipeline.scheduler
     if "/" in name or Path(name).is_dir():
         config = _load_scheduler_config(name)
@@ -122,9 +121,7 @@ def _warn_if_schedule_changes(original: SchedulerMixin, replacement: SchedulerMi
 
 def _load_scheduler_config(path: str) -> Kwargs:
     """Read scheduler_config.json from the folder or hub id of a scheduler or a pipeline."""
-    from diffusers import DDIMScheduler  # any scheduler class can read the configuration of any other
-
-    try:
+    try:  # any scheduler class can read the configuration of any other
         return dict(load_component(functools.partial(DDIMScheduler.load_config, path), "scheduler"))
     except Exception as error:  # the hub and diffusers raise different types
         raise ConfigError(

@@ -20,7 +20,7 @@ from raftdiff.core.types import InputImage, Prompt
 from raftdiff.data.images import Size
 from raftdiff.data.input_images import EDIT_IMAGE_ARGUMENTS, open_input_image
 from raftdiff.pipelines.diffusion.families import get_family
-from raftdiff.pipelines.diffusion.introspection import get_encode_method_name, get_size_multiple
+from raftdiff.pipelines.diffusion.introspection import get_default_side, get_encode_method_name, get_size_multiple
 from raftdiff.pipelines.diffusion.patches import StopPipeline
 from raftdiff.pipelines.pipeline_utils import get_denoiser
 
@@ -170,7 +170,6 @@ class ImageArguments:
         pipeline_class = type(pipeline)
         parameters = inspect.signature(pipeline_class.__call__).parameters
         encode_prompt = getattr(pipeline, get_encode_method_name(pipeline) or "", None)
-        denoiser = get_denoiser(pipeline)
 
         self.names = list_image_arguments(pipeline_class)
         """All image arguments of the pipeline."""
@@ -190,12 +189,8 @@ class ImageArguments:
         self._num_ip_adapters = _count_ip_adapters(pipeline)
         # ControlNet pipelines wrap several ControlNets in a model that lists them in `nets`.
         self._is_multi_controlnet = hasattr(getattr(pipeline, "controlnet", None), "nets")
-        self._size_multiple = get_size_multiple(pipeline, denoiser)
-        sample_size = denoiser.config.get("sample_size")
-        if isinstance(sample_size, int):
-            self._default_side = sample_size * getattr(pipeline, "vae_scale_factor", 1)
-        else:
-            self._default_side = MIN_SIDE
+        self._size_multiple = get_size_multiple(pipeline, get_denoiser(pipeline))
+        self._default_side = get_default_side(pipeline) or MIN_SIDE
         self._decoded: LruCache[Image.Image] = LruCache(MAX_DECODED_BYTES, lambda image: 3 * image.width * image.height)
 
     def arguments(self, prompts: Sequence[Prompt], size: Size | None) -> Kwargs:

@@ -28,7 +28,7 @@ from raftdiff.runtime.processes.sharding import gather_to_cpu, is_sharded
 from .diffusion.families import get_family
 from .lora.adapter import Adapter
 from .lora.apply import scale_lora
-from .lora.hashing import hash_base_weights, hash_lora_weights
+from .lora.hashing import get_added_embeddings, hash_base_weights, hash_lora_weights
 from .lora.kohya import COMFYUI_DTYPE
 from .lora.lora import Lora, check_state, list_adapters, remove_adapters
 from .output_encoder import OutputEncoder
@@ -260,14 +260,10 @@ def hash_components(
             fingerprints[name] = hash_base_weights(component, dtype)
         elif hasattr(component, "get_vocab"):
             fingerprints[name] = _hash_tokenizer(component)
-        # `hash_base_weights` reads only some values, so it would miss the vectors of a textual inversion.
         if name.startswith("text_encoder") and component is not None:
-            tokenizer = components.get(name.replace("text_encoder", "tokenizer"))
-            added_ids = sorted(getattr(tokenizer, "added_tokens_decoder", ()))
-            if added_ids:
-                embeddings = component.get_input_embeddings().weight
-                added_ids = [token_id for token_id in added_ids if token_id < len(embeddings)]
-                fingerprints[f"{name} embeddings"] = hash_lora_weights({name: embeddings[added_ids].to(dtype).float()})
+            vectors = get_added_embeddings(component, components.get(name.replace("text_encoder", "tokenizer")))
+            if vectors is not None:
+                fingerprints[f"{name} embeddings"] = hash_lora_weights({name: vectors.to(dtype).float()})
     scheduler = components.get("scheduler")
     if scheduler is not None:
         fingerprints["scheduler"] = type(scheduler).__name__

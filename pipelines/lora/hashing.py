@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import torch
 from peft.tuners.lora import LoraLayer
@@ -53,6 +54,18 @@ def hash_model_state(model: torch.nn.Module) -> str:
         if isinstance(layer, LoraLayer):
             state.append([layer.scaling, layer.active_adapters, layer.merged_adapters, layer.disable_adapters])
     return hashlib.sha256(repr(state).encode()).hexdigest()[:16]
+
+
+def get_added_embeddings(encoder: Any, tokenizer: object) -> torch.Tensor | None:
+    """Return a text encoder's vectors for the added tokens, [N, D], or None if the tokenizer has added none.
+
+    These include textual inversions, which `hash_base_weights` would miss, because it reads only some values.
+    """
+    added_ids = sorted(getattr(tokenizer, "added_tokens_decoder", ()))
+    if not added_ids:
+        return None
+    embeddings = encoder.get_input_embeddings().weight
+    return embeddings[[token_id for token_id in added_ids if token_id < len(embeddings)]]
 
 
 def hash_lora_weights(state: Mapping[str, torch.Tensor]) -> str:

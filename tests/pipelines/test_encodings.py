@@ -11,7 +11,7 @@ import torch
 from raftdiff.core.types import Prompt
 from raftdiff.pipelines.diffusion.prompts import encodings
 from raftdiff.pipelines.diffusion.prompts.arguments import get_token_limit
-from raftdiff.pipelines.diffusion.prompts.encodings import EncodingCache
+from raftdiff.pipelines.diffusion.prompts.encodings import EncodingCache, hash_encoders
 from raftdiff.pipelines.diffusion.sampler import DiffusionSampler
 from support.families import make_pipeline
 
@@ -91,3 +91,11 @@ def test_prompt_truncation_is_detected_by_last_word(family, call, limit):
     assert torch.equal(encoded(too_long, "b"), encoded(too_long, "c"))
     prompts = [Prompt(text=" ".join(["a"] * words)) for words in (1, fits, too_long)]
     assert DiffusionSampler(pipeline, call_kwargs=call).count_truncated(prompts) == (1, limit)
+
+
+def test_encoders_are_hashed_if_an_added_token_has_no_embedding():
+    pipeline = make_pipeline("sd-eps")
+    before = hash_encoders(pipeline, input_images=False)
+    num_embeddings = len(pipeline.text_encoder.get_input_embeddings().weight)
+    pipeline.tokenizer.add_tokens([f"<{index}>" for index in range(num_embeddings)])
+    assert hash_encoders(pipeline, input_images=False) != before

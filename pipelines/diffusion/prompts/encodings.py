@@ -17,7 +17,7 @@ from accelerate.utils import recursively_apply
 from diffusers import DiffusionPipeline
 
 from raftdiff.core.errors import StorageError
-from raftdiff.pipelines.lora.hashing import hash_model_state
+from raftdiff.pipelines.lora.hashing import get_added_embeddings, hash_model_state
 from raftdiff.runtime.devices.memory import to_device
 from raftdiff.storage.checksums import CHECKSUM_PLACEHOLDER, add_checksum, read_verified
 from raftdiff.storage.files import write_file
@@ -136,15 +136,12 @@ def hash_encoders(pipeline: DiffusionPipeline, *, input_images: bool) -> str:
     settings = {name: value for name, value in pipeline.config.items() if isinstance(value, (bool, int, float))}
     digest = hashlib.sha256(f"{type(pipeline).__name__} {sorted(settings.items())}".encode())
     for name, component in components.items():
-        is_model = isinstance(component, torch.nn.Module)
-        if not is_model:
+        if not isinstance(component, torch.nn.Module):
             digest.update(f"{name}:{component!r}".encode())
             continue
         digest.update(f"{name}:{hash_model_state(component)}".encode())
-        tokenizer = components.get(name.replace("text_encoder", "tokenizer"))
-        added_tokens = getattr(tokenizer, "added_tokens_decoder", None)
-        if added_tokens:  # these include textual inversions
-            vectors = component.get_input_embeddings().weight[sorted(added_tokens)]
+        vectors = get_added_embeddings(component, components.get(name.replace("text_encoder", "tokenizer")))
+        if vectors is not None:
             digest.update(vectors.detach().float().cpu().numpy().tobytes())
     return digest.hexdigest()[:16]
 

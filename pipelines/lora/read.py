@@ -116,7 +116,7 @@ def match_layers(
             converted = convert_to_diffusers(state, file_keys, pipeline)
             converted_layers = list_layer_names(converted)
             converted_map = index.find(converted_layers)
-            if len(converted_map) == len(converted_layers):
+            if converted and len(converted_map) == len(converted_layers):  # FLUX.2's converter drops unknown names
                 state = converted
                 layer_map = converted_map
     return _map_to_pipeline(f"{file} does not fit {type(pipeline).__name__}", state, layer_map, index)

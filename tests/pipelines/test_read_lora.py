@@ -241,6 +241,11 @@ QUERY = "lora_te_text_model_encoder_layers_0_self_attn_q_proj"
             r"does not fit FluxPipeline: 4 of 6 layers are not in it, .*; use a LoRA .* of this family",
         ),
         (
+            "flux2",
+            add_keys(),
+            r"does not fit Flux2Pipeline: 6 of 6 layers are not in it, .*; use a LoRA .* of this family",
+        ),
+        (
             "sdxl",
             add_keys(),
             r"does not fit .*XLPipeline: 1 of 6 layers .* shape, .*; use a LoRA .* of this family",

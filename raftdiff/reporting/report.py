@@ -1,9 +1,14 @@
-"""The report of a run, or of the evaluation of a LoRA: one self-contained HTML page, without scripts or links."""
+"""The report of a run, or of the evaluation of a LoRA: one self-contained HTML page, without scripts or links.
+
+People share the report of a run, so it has no secrets, and no absolute paths, which can show the name of a user.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +32,7 @@ from .evidence import list_saved_evaluations
 from .images import SampleView, embed_image, make_thumbnail, pair_samples, view_pair, view_sample
 from .pages import render_page
 from .previews import write_preview_image
+from .public_names import hide_local_paths, shorten_absolute_paths
 from .result import Result
 from .seed_rows import view_seed_rows
 from .shares import build_share_charts
@@ -68,6 +74,8 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
         "report.html.jinja",
         title=config.name,
         result=result,
+        verdict=_hide_verdict_paths(result.verdict, config),
+        load_snippet=_hide_snippet_paths(result),
         tables=split_tables(result.rows),
         share_charts=build_share_charts(result.base, result.aligned if result.exported.round else ()),
         first_pairs=pair_views[:NUM_FIRST_PAIRS],
@@ -90,7 +98,7 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
         reports=reports,
         rounds_per_row=count_rounds_per_row(len(reports) - 1),
         config_yaml=dump_redacted_settings(config),
-        base_lora=config.adapter.init_from if config.adapter.reference == "start" else None,
+        base_lora=shorten_absolute_paths(config.adapter.init_from) if config.adapter.reference == "start" else None,
         seconds=sum(cost.seconds for cost in costs),
         work=sum_work(reports),
     )
@@ -124,14 +132,13 @@ def write_evaluation_report(
         "rewards": True,
         "evaluation": {"prompts", "held_out_rewards", "guidance_scales"},
     }
-    settings = config.model_dump(mode="json", include=used_settings, exclude_none=True)
     html = render_page(
         "evaluation.html.jinja",
         title=title,
         lora=lora,
         strength_note=strength_note,
-        model=mask_passwords(config.model.path),
-        verdict=verdict,
+        model=shorten_absolute_paths(mask_passwords(config.model.path)),
+        verdict=_hide_verdict_paths(verdict, config),
         seeds_per_prompt=pair.seeds_per_prompt,
         tables=split_tables(build_metric_rows(pair.base, pair.aligned, config.trained_rewards, config.penalties)),
         share_charts=build_share_charts(pair.base, pair.aligned),
@@ -140,9 +147,22 @@ def write_evaluation_report(
         more_pairs=pair_views[NUM_FIRST_PAIRS:],
         seed_rows=view_seed_rows(pair, _list_many_seeds(pair, folder), list_samples("held-out")),
         other_pairs=_view_pairs(pair_samples(*list_samples("other-prompts"), MAX_PAIRS)),
-        config_yaml=dump_yaml(_remove_secrets(settings)),
+        config_yaml=dump_redacted_settings(config, include=used_settings, exclude_none=True),
     )
     write_file(path, html.encode())
+
+
+def _hide_verdict_paths(verdict: Verdict, config: RunConfig) -> Verdict:
+    hide = partial(hide_local_paths, config=config, keep_relative=True)
+    cautions = tuple(map(hide, verdict.cautions))
+    return replace(verdict, message=hide(verdict.message), advice=hide(verdict.advice), cautions=cautions)
+
+
+def _hide_snippet_paths(result: Result) -> str:
+    snippet = result.load_snippet
+    if result.lora_path.is_absolute():  # without the dot, it would look like a repository on the Hub
+        snippet = snippet.replace(repr(str(result.lora_path)), repr(f"./{result.lora_path.name}"))
+    return hide_local_paths(snippet, result.config, keep_relative=True)
 
 
 def _list_many_seeds(pair: PairedEvaluation, folder: Path) -> tuple[list[Sample], list[Sample]]:
@@ -236,9 +256,10 @@ def redact_settings(config: RunConfig) -> dict[str, Json]:
     return _remove_secrets(config.model_dump(mode="json", exclude={"name", "output"}))
 
 
-def dump_redacted_settings(config: BaseConfig) -> str:
-    """Format settings as YAML for a page that may be shared, without keys, tokens, passwords and URL credentials."""
-    return dump_yaml(_remove_secrets(config.model_dump(mode="json")))
+def dump_redacted_settings(config: BaseConfig, **dump_options: Any) -> str:
+    """Format settings as YAML for a page that may be shared, without `output`, secrets and absolute paths."""
+    settings = config.model_dump(mode="json", exclude={"output"}, **dump_options)
+    return dump_yaml(shorten_absolute_paths(_remove_secrets(settings)))
 
 
 def _remove_secrets(value: Json, parent_key: str = "") -> Json:

@@ -232,7 +232,7 @@ def test_run_starts_from_earlier_run_and_resumes(tmp_path: Path):
     before, after = (evaluation.metrics["redness"].mean for evaluation in (*first.aligned, *whole.base))
     assert after == pytest.approx(before, abs=0.1)  # 8-bit images
     assert f"starts from the LoRA {first.folder}" in display.text
-    assert f"the LoRA {first.folder}, which training started from" in whole.report_path.read_text()
+    assert f"the LoRA {first.folder.name}, which training started from" in whole.report_path.read_text()
     assert "**Trained from:** the LoRA" in (whole.lora_path / "README.md").read_text()
 
     run_rounds(make_pipeline_run(make_tiny_config(tmp_path, name="parts", rounds=1, **settings)))

@@ -17,6 +17,7 @@ import torch
 from PIL import Image
 from rich.console import Console
 
+from raftdiff.config.run_commands import format_resume
 from raftdiff.config.schema import RunConfig
 from raftdiff.core.errors import DataError, StorageError
 from raftdiff.core.types import (
@@ -306,6 +307,7 @@ def render_report_html(
         make_text_sample("a better answer"),
     ),
     rewards: Sequence[dict[str, object]] = ({"name": "clip"},),
+    **settings: object,
 ) -> str:
     config = RunConfig(
         output=str(folder.parent),
@@ -313,6 +315,7 @@ def render_report_html(
         rewards=list(rewards),
         prompts=["</pre><script>alert(2)</script>"],
         evaluation={"seeds_per_prompt": 1},
+        **settings,
     )
     aligned = reports[verdict.round].evaluations
     pair = PairedEvaluation(round=verdict.round, seeds_per_prompt=1, base=reports[0].evaluations, aligned=aligned)
@@ -406,6 +409,48 @@ def test_untrusted_text_is_escaped(tmp_path):
     assert page.text.count(HOSTILE) == 4  # the pair, among the best and the worst samples, the load line
     assert f"before: {HOSTILE}" in page.values("alt")
     assert "</pre><script>alert(2)</script>" in page.text
+
+
+@pytest.mark.parametrize("user", ["annabel", "annabel lee", "annabel o'lee"])
+def test_report_has_no_absolute_paths(tmp_path, user):
+    home = tmp_path / user
+    folder = home / "demo"
+    folder.mkdir(parents=True)
+    style, start = str(home / "style.safetensors"), str(home / "earlier")
+    verdict = Verdict(
+        kind="inconclusive",
+        round=2,
+        message=f"The base includes {start}.",
+        advice=f"Continue it with `{format_resume(folder, rounds=4)}`.",
+        cautions=(f"Cannot read {style!r}.",),
+    )
+    html = render_report_html(
+        folder,
+        verdict=verdict,
+        load_snippet=f"load_lora(pipe, {style!r}, 1); pipe.load_lora_weights({str(folder / 'lora')!r})",
+        rewards=[{"name": "clip", "options": {"table": r"C:\Users\annabel lee\table.csv"}}],
+        model={"path": str(home / "pony.safetensors"), "loras": [{"path": style}]},
+        adapter={"init_from": start, "reference": "start"},
+    )
+    text = Page(html).text
+    assert "annabel" not in text
+    assert tmp_path.name not in text
+    assert "`raftdiff resume demo --rounds 4`" in text
+    assert "load_lora_weights('./lora')" in text
+    assert "the LoRA earlier, which training started from" in text
+    assert "path: pony.safetensors" in text
+
+
+def test_report_keeps_relative_paths(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    folder = Path("runs/demo")
+    folder.mkdir(parents=True)
+    command = format_resume(folder)
+    snippet = f"pipe.load_lora_weights({str(folder / 'lora')!r})"
+    verdict = dataclasses.replace(HEALTHY, advice=command)
+    text = Page(render_report_html(folder, verdict=verdict, load_snippet=snippet)).text
+    assert command in text
+    assert snippet in text
 
 
 def test_report_is_self_contained(tmp_path):

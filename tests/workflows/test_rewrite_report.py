@@ -32,6 +32,10 @@ def test_rewritten_report_equals_original(result):
     assert rewritten.notes == ()
 
 
+def test_report_lacks_the_path_of_its_run(result):
+    assert str(result.folder.parent) not in result.report_path.read_text()
+
+
 def test_load_snippet_follows_moved_run(result, tmp_path):
     moved = result.folder.rename(tmp_path / "moved")
     assert raftdiff.rewrite_report(moved).load_snippet == f"pipe.load_lora_weights('{moved / 'lora'}')"

@@ -309,7 +309,7 @@ def test_run_stops_after_three_harmful_rounds_and_exports_the_least_harmful(tmp_
     assert str(result).startswith("Do not use this LoRA")
     report = result.report_path.read_text()
     assert "Do not use this LoRA" in report
-    assert "Load the adapter" not in report
+    assert "Load it in Python" not in report
 
 
 @pytest.mark.integration

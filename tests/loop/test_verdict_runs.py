@@ -140,5 +140,5 @@ def test_preferring_held_out_pairs_without_changing_images_is_unchanged(tmp_path
     result = run_rounds(replace(make_pipeline_run(config), rewards=[]))
     assert result.aligned[0].metrics[HELD_OUT_PAIRS].low > 0.5
     assert result.verdict.kind == "unchanged"
-    assert "Load the adapter" not in result.report_path.read_text(encoding="utf-8")
+    assert "Load it in Python" not in result.report_path.read_text(encoding="utf-8")
     assert "unchanged" in (result.lora_path / "README.md").read_text(encoding="utf-8")

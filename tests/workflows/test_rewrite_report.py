@@ -49,7 +49,7 @@ def test_report_of_unfinished_run_warns_of_overlapping_prompts(result):
 def test_report_without_record_names_what_it_leaves_out(result):
     result.config.paths.result.unlink()
     assert "result.json is missing" in run_cli("report", result.folder).out
-    assert "Load the adapter" not in result.report_path.read_text()
+    assert "Load it in Python" not in result.report_path.read_text()
 
 
 def test_report_command_imports_no_model_libraries(result):

@@ -11,8 +11,8 @@ from statistics import fmean
 
 from raftdiff.config.comparison import CompareConfig
 from raftdiff.config.schema import RunConfig
-from raftdiff.core.types import Evaluation, RoundReport, Sample, StageCost
-from raftdiff.runtime.cost_tracker import UNBUDGETED_STAGES
+from raftdiff.core.types import Evaluation, RoundReport, Sample
+from raftdiff.runtime.cost_tracker import list_training_costs
 from raftdiff.storage.metrics import read_metrics
 from raftdiff.storage.sample_shards import read_tensors
 from raftdiff.storage.samples import open_evaluation_store
@@ -68,10 +68,7 @@ class RunOutcome:
         """
         if last_round is None:
             last_round = self.reports[-1].round
-        costs: list[StageCost] = []
-        for report in self.reports:
-            if report.round <= last_round:
-                costs.extend(cost for cost in report.costs if cost.stage not in UNBUDGETED_STAGES)
+        costs = list_training_costs([report for report in self.reports if report.round <= last_round])
         return {
             "passes": sum(cost.passes for cost in costs),
             "seconds": sum(cost.seconds for cost in costs),

@@ -17,9 +17,10 @@ from raftdiff.config.schema import BaseConfig, RunConfig
 from raftdiff.config.yaml_io import dump_yaml
 from raftdiff.core.errors import DataError, mask_passwords
 from raftdiff.core.references import ReferenceMatch
-from raftdiff.core.types import FinalPart, Group, Json, PairedEvaluation, RoundReport, Sample, ScoredSample, StageCost
+from raftdiff.core.types import FinalPart, Group, Json, PairedEvaluation, RoundReport, Sample, ScoredSample
 from raftdiff.data.images import decode_image
 from raftdiff.functional.objectives import compare_objectives
+from raftdiff.runtime.cost_tracker import sum_stage_costs
 from raftdiff.runtime.network.credentials import strip_credentials
 from raftdiff.storage.files import folder_size, write_file
 from raftdiff.storage.reference_matches import THUMBNAIL_SIDE, MatchStore
@@ -64,6 +65,7 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
     config = result.config
     reports = result.reports
     costs = sum_stage_costs(reports)
+    work = {unit: sum(getattr(cost, unit) for cost in costs) for unit in ("passes", "decodes", "scorings")}
     pair_views = _view_pairs(pair_samples(before, after, MAX_PAIRS))
     match_store = MatchStore(result.folder)
     matches = match_store.read_matches(result.exported.round)
@@ -100,7 +102,7 @@ def write_report(result: Result, groups: Sequence[Group], before: Sequence[Sampl
         config_yaml=dump_redacted_settings(config),
         base_lora=shorten_absolute_paths(config.adapter.init_from) if config.adapter.reference == "start" else None,
         seconds=sum(cost.seconds for cost in costs),
-        work=sum_work(reports),
+        work={unit: total for unit, total in work.items() if total or unit == "passes"},
     )
     write_file(result.report_path, html.encode())
     if previews:
@@ -203,9 +205,7 @@ def _compute_trends(config: RunConfig, reports: Sequence[RoundReport]) -> dict[s
 
 def _view_extremes(groups: Sequence[Group]) -> dict[str, list[tuple[ScoredSample, SampleView]]]:
     """Return the best and the worst samples by their heading, or nothing if no sample was scored."""
-    ranked: list[ScoredSample] = []
-    for group in groups:
-        ranked.extend(group.scored)
+    ranked = [scored for group in groups for scored in group.scored]
     if not ranked:
         return {}
     ranked.sort(key=lambda scored: scored.reward or 0.0, reverse=True)
@@ -219,36 +219,6 @@ def _measure_disk_usage(run_folder: Path) -> dict[str, int]:
     """Return the size of each subfolder in bytes, largest first."""
     sizes = {path.name: folder_size(path) for path in run_folder.iterdir() if path.is_dir()}
     return dict(sorted(sizes.items(), key=lambda item: -item[1]))
-
-
-def sum_stage_costs(reports: Sequence[RoundReport]) -> list[StageCost]:
-    """Sum the cost of each stage over the rounds, in the order in which the stages first ran."""
-    costs_by_stage: dict[str, list[StageCost]] = {}
-    for report in reports:
-        for cost in report.costs:
-            costs_by_stage.setdefault(cost.stage, []).append(cost)
-    return [_sum_costs(stage, costs) for stage, costs in costs_by_stage.items()]
-
-
-def _sum_costs(stage: str, costs: Sequence[StageCost]) -> StageCost:
-    return StageCost(
-        stage=stage,
-        seconds=sum(cost.seconds for cost in costs),
-        passes=sum(cost.passes for cost in costs),
-        decodes=sum(cost.decodes for cost in costs),
-        scorings=sum(cost.scorings for cost in costs),
-    )
-
-
-def sum_work(reports: Sequence[RoundReport]) -> dict[str, int]:
-    """Count the `passes` of a run over all stages and rounds, and its `decodes` and `scorings` unless they are 0."""
-    total = _sum_costs("total", sum_stage_costs(reports))
-    work = {"passes": total.passes}
-    if total.decodes:
-        work["decodes"] = total.decodes
-    if total.scorings:
-        work["scorings"] = total.scorings
-    return work
 
 
 def redact_settings(config: RunConfig) -> dict[str, Json]:

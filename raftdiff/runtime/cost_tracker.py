@@ -30,8 +30,7 @@ class CostTracker:
 
     def __init__(self, count: Callable[[], Mapping[str, int]]):
         self._count = count
-        self._seconds: dict[str, float] = {}
-        self._totals: dict[str, Counter[str]] = {}
+        self._costs: dict[str, StageCost] = {}
         self._open_stages: list[_OpenStage] = []
 
     @contextmanager
@@ -54,25 +53,24 @@ class CostTracker:
 
     def add(self, cost: StageCost) -> None:
         """Add a cost to its stage."""
-        work = Counter(passes=cost.passes, decodes=cost.decodes, scorings=cost.scorings)
-        self._seconds[cost.stage] = self._seconds.get(cost.stage, 0.0) + cost.seconds
-        self._totals[cost.stage] = self._totals.get(cost.stage, Counter()) + work
-
-    @property
-    def passes(self) -> int:
-        """The denoiser passes of all finished stages since the last `reset`."""
-        return sum(work["passes"] for work in self._totals.values())
+        earlier = self._costs.get(cost.stage, StageCost(stage=cost.stage, seconds=0.0))
+        self._costs[cost.stage] = StageCost(
+            stage=cost.stage,
+            seconds=earlier.seconds + cost.seconds,
+            passes=earlier.passes + cost.passes,
+            decodes=earlier.decodes + cost.decodes,
+            scorings=earlier.scorings + cost.scorings,
+        )
 
     def list_costs(self) -> list[StageCost]:
         """Return the cost of each stage since the last `reset`, including those in progress."""
         for stage in self._open_stages:
             self._update(stage)
-        return [StageCost(stage=name, seconds=seconds, **self._totals[name]) for name, seconds in self._seconds.items()]
+        return list(self._costs.values())
 
     def reset(self) -> None:
         """Forget all costs."""
-        self._seconds = {}
-        self._totals = {}
+        self._costs = {}
 
 
 class TimeBudget:
@@ -100,9 +98,20 @@ class TimeBudget:
         self._available_at = start + elapsed / self._fraction
 
 
+def sum_stage_costs(reports: Sequence[RoundReport]) -> list[StageCost]:
+    """Sum the cost of each stage over the rounds, in the order in which the stages first ran."""
+    tracker = CostTracker(dict)
+    for report in reports:
+        for cost in report.costs:
+            tracker.add(cost)
+    return tracker.list_costs()
+
+
+def list_training_costs(reports: Sequence[RoundReport]) -> list[StageCost]:
+    """List the costs of rounds, excluding evaluations and previews."""
+    return [cost for report in reports for cost in report.costs if cost.stage not in UNBUDGETED_STAGES]
+
+
 def count_training_passes(reports: Sequence[RoundReport]) -> int:
     """Count the denoiser passes of a run, excluding evaluations and previews."""
-    total = 0
-    for report in reports:
-        total += sum(cost.passes for cost in report.costs if cost.stage not in UNBUDGETED_STAGES)
-    return total
+    return sum(cost.passes for cost in list_training_costs(reports))

@@ -9,11 +9,12 @@ from __future__ import annotations
 import hashlib
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Any, TypeVar
 
 from pydantic import TypeAdapter
 
@@ -32,6 +33,8 @@ from raftdiff.storage.files import write_file
 
 from .profile import ModelProfile, ProfileSettings
 
+T = TypeVar("T")
+
 FOLDER = "plans"  # in the user's cache
 MAX_ENTRIES = 200  # a profile takes about 0.2 MB
 SOURCE_PACKAGES = ("raftdiff", "raftdiff.pipelines", "raftdiff.reward_models", "diffusers", "transformers", "peft")
@@ -40,45 +43,29 @@ SOURCE_PACKAGES = ("raftdiff", "raftdiff.pipelines", "raftdiff.reward_models", "
 
 def load_profile(settings: ProfileSettings) -> ModelProfile | None:
     """Return the result of `trace_model(settings)`, from the cache if possible."""
-    try:
-        model_files = _read_model_files(settings.model)
-    except (RaftdiffError, OSError, ValueError):  # the last: neither a path nor a valid hub id
-        return None
-    entry = _get_entry_path("profile", settings, model_files)
-    serializer = TypeAdapter(ModelProfile)
-    with suppress(OSError, ValueError):  # missing or corrupt
-        return serializer.validate_json(entry.read_bytes())
 
-    from .tracing import trace_model
+    def trace() -> ModelProfile | None:
+        from .tracing import trace_model
 
-    profile = trace_model(settings)
-    # Tracing may have downloaded files, and then the entry's name does not describe what was traced.
-    if profile is not None and _read_model_files(settings.model) == model_files:
-        _write_entry(entry, serializer.dump_json(profile))
-    return profile
+        return trace_model(settings)
+
+    return _load_or_compute(("profile", settings), ModelProfile, trace, settings.model)
 
 
 def inspect_pipeline_cached(model: ModelConfig, pipeline: object) -> PipelineSignature | None:
     """Return the result of `inspect_pipeline`, from the cache if possible."""
     if pipeline is not None or model.path in MODELS.names():
         return inspect_pipeline(model, pipeline)
-    try:
-        model_files = _read_model_files(model)
-    except (RaftdiffError, OSError, ValueError):
-        return None
-    entry = _get_entry_path("signature", model.path, model.revision, model_files)
-    serializer: TypeAdapter[PipelineSignature | None] = TypeAdapter(PipelineSignature | None)
-    with suppress(OSError, ValueError):
-        return serializer.validate_json(entry.read_bytes())
 
-    from .architecture import get_known_architecture
+    def is_known_architecture() -> bool:
+        """These take only text, so they can be planned without a signature until they are downloaded."""
+        from .architecture import get_known_architecture
 
-    signature = inspect_pipeline(model, None)
-    # The known architectures take only text, so they can be planned without a signature until they are downloaded.
-    is_cacheable = signature is not None or get_known_architecture(model.path) is not None
-    if is_cacheable and _read_model_files(model) == model_files:
-        _write_entry(entry, serializer.dump_json(signature))
-    return signature
+        return get_known_architecture(model.path) is not None
+
+    key = ("signature", model.path, model.revision)
+    inspect = partial(inspect_pipeline, model, None)
+    return _load_or_compute(key, PipelineSignature | None, inspect, model, keeps_none=is_known_architecture)
 
 
 def is_marked_distilled_cached(config: RunConfig, pipeline: object) -> bool:
@@ -86,19 +73,8 @@ def is_marked_distilled_cached(config: RunConfig, pipeline: object) -> bool:
     model = config.model
     if pipeline is not None or model.path in MODELS.names():
         return is_marked_distilled(config, pipeline)
-    try:
-        model_files = _read_model_files(model)
-    except (RaftdiffError, OSError, ValueError):
-        return False
-    has_guidance = config.sampling.guidance_scale is not None
-    entry = _get_entry_path("distilled", model.path, model.revision, model.scheduler, has_guidance, model_files)
-    serializer = TypeAdapter(bool)
-    with suppress(OSError, ValueError):
-        return serializer.validate_json(entry.read_bytes())
-    is_distilled = is_marked_distilled(config, None)
-    if _read_model_files(model) == model_files:
-        _write_entry(entry, serializer.dump_json(is_distilled))
-    return is_distilled
+    key = ("distilled", model.path, model.revision, model.scheduler, config.sampling.guidance_scale is not None)
+    return bool(_load_or_compute(key, bool, partial(is_marked_distilled, config, None), model))
 
 
 def check_rewards_cached(
@@ -123,26 +99,47 @@ def list_model_sizes_cached(reward: RewardConfig) -> list[ModelSize]:
     """Return the result of `list_model_sizes`, from the cache if the reward is built in."""
     if not REWARDS.is_builtin(reward.name):
         return list_model_sizes(reward)
-    entry = _get_entry_path("sizes", reward.name, reward.options)
-    serializer = TypeAdapter(list[ModelSize])
-    with suppress(OSError, ValueError):
-        return serializer.validate_json(entry.read_bytes())
-    sizes = list_model_sizes(reward)
-    _write_entry(entry, serializer.dump_json(sizes))
-    return sizes
+    key = ("sizes", reward.name, reward.options)
+    return _load_or_compute(key, list[ModelSize], partial(list_model_sizes, reward)) or []
 
 
 def reads_prompts_cached(reward: RewardConfig) -> bool:
     """Return `reads_prompts` of a built-in reward, from the cache if possible. False for other rewards."""
     if not REWARDS.is_builtin(reward.name):
         return False
-    entry = _get_entry_path("reads-prompts", reward.name)
-    serializer = TypeAdapter(bool)
-    with suppress(OSError, ValueError):
+    return bool(_load_or_compute(("reads-prompts", reward.name), bool, lambda: reads_prompts(REWARDS.load(reward.name))))
+
+
+def _load_or_compute(
+    key: tuple[Any, ...],
+    result_type: Any,
+    compute: Callable[[], T],
+    model: ModelConfig | None = None,
+    *,
+    keeps_none: Callable[[], bool] = lambda: False,
+) -> T | None:
+    """Return a cached result, or compute and cache it.
+
+    Args:
+        key: the prefix of the entry's name, and the settings that the result depends on.
+        result_type: its type, for pydantic.
+        compute: returns the result.
+        model: the model whose configuration files it depends on. If they cannot be read, the result is None.
+        keeps_none: tells whether None is worth caching.
+    """
+    try:
+        model_files = _read_model_files(model) if model else {}
+    except (RaftdiffError, OSError, ValueError):  # the last: neither a path nor a valid hub id
+        return None
+    entry = _get_entry_path(*key, model_files)
+    serializer: TypeAdapter[T] = TypeAdapter(result_type)
+    with suppress(OSError, ValueError):  # missing or corrupt
         return serializer.validate_json(entry.read_bytes())
-    does_read = reads_prompts(REWARDS.load(reward.name))
-    _write_entry(entry, serializer.dump_json(does_read))
-    return does_read
+    result = compute()
+    # Computing may have downloaded files, and then the entry's name does not describe the result.
+    if (result is not None or keeps_none()) and (model is None or _read_model_files(model) == model_files):
+        _write_entry(entry, serializer.dump_json(result))
+    return result
 
 
 def _read_model_files(model: ModelConfig) -> dict[str, bytes]:

@@ -16,16 +16,6 @@ logger = logging.getLogger(__name__)
 
 MODEL_INDEX_NAMES = ("model_index.json", "modular_model_index.json")
 
-# Keyed by class name, because versions of huggingface_hub take httpx from different packages. The first match wins.
-FAILURE_MESSAGES = {
-    "GatedRepoError": "needs a login: accept its license at https://huggingface.co/{name}, then run `hf auth login` or "
-    "set HF_TOKEN",
-    "RepositoryNotFoundError": "is not a folder, and the Hub has no such model: check its name, run `hf auth login` if "
-    "it is private, or set HF_HUB_OFFLINE=1 to use a copy that you downloaded before",
-    "RevisionNotFoundError": "has no such revision on the Hub: give a branch, tag or commit that it has",
-    "TransportError": "cannot be downloaded, the connection to the Hub failed: check the network and run the command "
-    "again",
-}
 # For HTTP errors without a class of their own. 404 is left to the callers, which know what the missing file means.
 HTTP_STATUS_REMEDIES = {
     401: "run `hf auth login` again, or correct HF_TOKEN",
@@ -60,13 +50,14 @@ def check_download(error: BaseException, name: str, advice: str = "") -> None:
     Raises:
         WeightsError: the Hub, the network or a full disk caused the error.
     """
-    from huggingface_hub.errors import HfHubHTTPError
+    from huggingface_hub.errors import GatedRepoError, HfHubHTTPError, RepositoryNotFoundError, RevisionNotFoundError
+    from huggingface_hub.utils import httpx  # its versions take this from different packages
 
-    class_names: set[str] = set()
+    causes = []
     status = None
     cause: BaseException | None = error
     while cause is not None:
-        class_names.update(_list_class_names(cause))
+        causes.append(cause)
         name = getattr(cause, "repo_id", None) or name  # a component may come from another repository
         if isinstance(cause, HfHubHTTPError):
             status = cause.response.status_code
@@ -76,9 +67,18 @@ def check_download(error: BaseException, name: str, advice: str = "") -> None:
                 "on another disk"
             ) from error
         cause = cause.__cause__ or cause.__context__
-    for class_name, message in FAILURE_MESSAGES.items():
-        if class_name in class_names:
-            raise WeightsError(f"the model {name!r} {message.format(name=name)}{advice}") from error
+    messages = {  # the first match wins
+        GatedRepoError: f"needs a login: accept its license at https://huggingface.co/{name}, then run `hf auth login` "
+        "or set HF_TOKEN",
+        RepositoryNotFoundError: "is not a folder, and the Hub has no such model: check its name, run `hf auth login` "
+        "if it is private, or set HF_HUB_OFFLINE=1 to use a copy that you downloaded before",
+        RevisionNotFoundError: "has no such revision on the Hub: give a branch, tag or commit that it has",
+        httpx.TransportError: "cannot be downloaded, the connection to the Hub failed: check the network and run the "
+        "command again",
+    }
+    for error_type, message in messages.items():
+        if any(isinstance(each, error_type) for each in causes):
+            raise WeightsError(f"the model {name!r} {message}{advice}") from error
     if status in HTTP_STATUS_REMEDIES:
         remedy = HTTP_STATUS_REMEDIES[status]
         raise WeightsError(f"the model {name!r} cannot be downloaded (HTTP {status}): {remedy}{advice}") from error
@@ -91,6 +91,7 @@ def warn_once_on_hub_outage() -> None:
     each. It has no callback for retries, so this replaces its HTTP client with one that watches the requests.
     """
     from huggingface_hub import set_client_factory
+    from huggingface_hub.utils import httpx
 
     @cache
     def warn_once() -> None:
@@ -102,9 +103,8 @@ def warn_once_on_hub_outage() -> None:
     def send_and_warn(send: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         try:
             response = send(*args, **kwargs)
-        except Exception as error:
-            if "TransportError" in _list_class_names(error):
-                warn_once()
+        except httpx.TransportError:
+            warn_once()
             raise
         if response.is_server_error or response.status_code == HTTPStatus.TOO_MANY_REQUESTS:
             warn_once()
@@ -116,8 +116,3 @@ def warn_once_on_hub_outage() -> None:
         return client
 
     set_client_factory(create_client)
-
-
-def _list_class_names(error: BaseException) -> list[str]:
-    """Return the names of an exception's class and of its base classes."""
-    return [base.__name__ for base in type(error).__mro__]

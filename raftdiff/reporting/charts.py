@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -62,12 +63,8 @@ def draw_chart(title: str, role: str, curves: Sequence[Curve], *, key: str = "")
 
     The ticks of the x-axis are integers, and 0 is labeled "base". `role` is the badge beside the title.
     """
-    xs: list[float] = []
-    ys: list[float] = []
-    for curve in curves:
-        xs.extend(curve.xs)
-        ys.extend([*curve.values, *curve.lows, *curve.highs])
-    ys = [y for y in ys if math.isfinite(y)] or [0.0]
+    xs = [x for curve in curves for x in curve.xs]
+    ys = [y for curve in curves for y in (*curve.values, *curve.lows, *curve.highs) if math.isfinite(y)] or [0.0]
     x_values, _ = _choose_ticks(min(xs), max(xs))
     y_values, y_decimals = _choose_ticks(min(ys), max(ys))
     x_axis = _Axis(low=min(xs), high=max(xs), start=Chart.LEFT + X_PADDING, end=Chart.RIGHT - X_PADDING)
@@ -193,22 +190,18 @@ def build_held_out_curves(
     reports: Sequence[RoundReport], trained: Collection[str]
 ) -> list[tuple[str, str, Sequence[Curve]]]:
     """Return the name, the role and a curve for each guidance scale of each evaluation metric, trained ones first."""
-    metrics: dict[str, dict[str, dict[int, Interval]]] = {}
+    intervals: dict[str, dict[str, dict[int, Interval]]] = defaultdict(lambda: defaultdict(dict))
     roles: dict[str, MetricRole] = {}
     for report in reports:
         for evaluation in report.evaluations:
             label = format_guidance(evaluation.guidance_scale, evaluation.modality)
-            for name, role in get_metric_roles(evaluation, trained).items():
-                roles[name] = role
-                by_label = metrics.setdefault(name, {})
-                by_round = by_label.setdefault(label, {})
-                by_round[report.round] = evaluation.metrics[name]
-
-    charts: list[tuple[str, str, Sequence[Curve]]] = []
-    for name, by_label in metrics.items():
-        curves = [_build_interval_curve(label, by_round) for label, by_round in by_label.items()]
-        charts.append((name, roles[name], curves))
-    return charts
+            roles |= get_metric_roles(evaluation, trained)
+            for name, interval in evaluation.metrics.items():
+                intervals[name][label][report.round] = interval
+    return [
+        (name, role, [_build_interval_curve(label, by_round) for label, by_round in intervals[name].items()])
+        for name, role in roles.items()
+    ]
 
 
 def _build_interval_curve(label: str, intervals_by_round: Mapping[int, Interval]) -> Curve:
@@ -236,16 +229,11 @@ def build_round_curves(reports: Sequence[RoundReport], trained: Collection[str])
     }
 
 
-def draw_round_chart(key: str, curves: Sequence[Curve]) -> Chart:
-    """Draw curves that have the same key in `build_round_curves`."""
-    return draw_chart(key.replace("/", ": ", 1), "", curves, key=key)
-
-
 def draw_charts(reports: Sequence[RoundReport], trained: Collection[str]) -> list[Chart]:
     """Draw the learning curves of a run: the evaluation metrics, then the means that every round records."""
     charts = []
     for name, role, curves in build_held_out_curves(reports, trained):
         charts.append(draw_chart(name, role, curves, key=f"held-out/{name}"))
     for key, curve in build_round_curves(reports, trained).items():
-        charts.append(draw_round_chart(key, [curve]))
+        charts.append(draw_chart(key.replace("/", ": ", 1), "", [curve], key=key))
     return charts

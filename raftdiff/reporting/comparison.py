@@ -15,7 +15,7 @@ from raftdiff.functional.intervals import seeds_interval
 from raftdiff.runtime.processes.terminal import Table
 from raftdiff.storage.files import write_file
 
-from .formatting import MISSING_VALUE, format_interval
+from .formatting import MISSING_VALUE, format_interval, format_number
 
 MetricValues = Mapping[str, Sequence[float]]
 """The values of each metric for the held-out samples of one model, ordered by prompt, then seed."""
@@ -76,16 +76,11 @@ def build_comparison_table(results: Sequence[MethodResult]) -> Table:
     for result in results:
         table.add_column(result.method, justify="right")
     for metric, base_mean in results[0].base.items():
-        cells = []
-        for result in results:
-            gain = result.gains.get(metric)
-            cells.append("\n".join(format_interval(gain)) if gain else MISSING_VALUE)
+        gains = [result.gains.get(metric) for result in results]
+        cells = ["\n".join(format_interval(gain)) if gain else MISSING_VALUE for gain in gains]
         table.add_row(metric, f"{base_mean:.3g}", *cells)
     for name in results[0].costs:
-        cells = []
-        for result in results:
-            cost = result.costs.get(name)
-            cells.append(MISSING_VALUE if cost is None else f"{cost:,.0f}")
+        cells = [format_number(result.costs.get(name, math.nan), 0) for result in results]
         table.add_row(name, "", *cells)
     return table
 

@@ -24,7 +24,7 @@ from raftdiff.runtime.processes.terminal import Console, Table, to_literal_text
 from raftdiff.storage.files import write_file
 from raftdiff.verdict.evaluation import HELD_OUT_PAIRS, count_samples
 
-from .formatting import format_interval
+from .formatting import format_gains
 from .progress import Progress
 from .shares import list_round_share_lines
 from .tables import count_rounds_per_row
@@ -55,11 +55,8 @@ def create_display(config: RunConfig) -> TerminalDisplay:
 
 def _describe_gain(evaluation: Evaluation) -> str:
     """Describe the gain in the objective with its 95% interval, or without one, that in the first held-out reward."""
-    for name in ("reward", HELD_OUT_PAIRS, *evaluation.judges):
-        if name in evaluation.gains:
-            gain, bounds = format_interval(evaluation.gains[name])
-            return f"{name} {gain} ({bounds})"
-    return "evaluated"
+    gains = format_gains(evaluation, ("reward", HELD_OUT_PAIRS, *evaluation.judges))
+    return gains[0] if gains else "evaluated"
 
 
 def _list_problems(report: RoundReport) -> list[str]:

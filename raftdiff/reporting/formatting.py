@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 
-from raftdiff.core.types import Interval
+from raftdiff.core.types import Evaluation, Interval
 
 MISSING_VALUE = "\N{EN DASH}"
 
@@ -98,3 +99,9 @@ def format_interval(interval: Interval) -> tuple[str, str]:
     if math.isnan(interval.low):
         return mean, MISSING_VALUE
     return mean, f"{format_number(interval.low, decimals)} to {format_number(interval.high, decimals)}"
+
+
+def format_gains(evaluation: Evaluation, names: Iterable[str]) -> list[str]:
+    """Format the gain in each of these metrics that has one, as in `clip +2.55 (2.07 to 3.23)`."""
+    gains = {name: format_interval(evaluation.gains[name]) for name in names if name in evaluation.gains}
+    return [f"{name} {mean} ({bounds})" for name, (mean, bounds) in gains.items()]

@@ -145,12 +145,8 @@ def make_pair_grid(pairs: Sequence[tuple[Sample, Sample]]) -> Image.Image:
     base_samples = read_tensors([before for before, _ in pairs])
     aligned_samples = read_tensors([after for _, after in pairs])
     inputs_by_column = [read_input_images(sample) for sample in base_samples]
-    images: list[torch.Tensor] = []
-    for row in zip(*inputs_by_column, strict=False):
-        images.extend(row)
-    for sample in (*base_samples, *aligned_samples):
-        if sample.image is not None:
-            images.append(sample.image)
+    images = [image for row in zip(*inputs_by_column, strict=False) for image in row]
+    images += [sample.image for sample in (*base_samples, *aligned_samples) if sample.image is not None]
     width = images[-1].shape[-1]
     grid = make_image_grid(images, len(pairs), scale=max(1, SMALL_SIDE // width))
     grid.thumbnail((MAX_GRID_SIDE, MAX_GRID_SIDE))

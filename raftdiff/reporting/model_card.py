@@ -158,7 +158,6 @@ def format_model_card(
         algorithm=name_algorithm(config),
         purpose=describe_purpose(config, result.base[0].meanings),
         result=result,
-        is_offline=result.is_offline,
         trained=[(reward.reported_name, reward.weight) for reward in config.rewards if reward.weight],
         measured=[
             name

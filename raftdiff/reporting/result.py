@@ -15,7 +15,6 @@ from PIL import Image
 from raftdiff.config.schema import PROMPT_CHECK, RunConfig
 from raftdiff.core.commands import format_pip_install
 from raftdiff.core.errors import DataError, MissingExtraError
-from raftdiff.core.layout import RunPaths
 from raftdiff.core.types import Evaluation, FinalPart, PairedEvaluation, RoundReport, Sample
 from raftdiff.runtime.checks import Check
 from raftdiff.storage.blind_votes import read_blind_test
@@ -29,14 +28,14 @@ from raftdiff.verdict.wording import describe_other_prompts
 from .cautions import add_cautions
 from .charts import build_held_out_curves, draw_chart
 from .evidence import Evidence
-from .formatting import format_interval
+from .formatting import format_gains, format_interval
 from .images import make_pair_grid, pair_samples, view_pair
 from .pages import render_page
 from .previews import Previews, read_previews
 from .run_record import RunRecord, read_run_record
 from .sidecars import list_sidecars
 from .tables import MetricRow, build_metric_rows, flatten_metrics
-from .usage import PATH_PLACEHOLDER, describe_requirements, describe_usage
+from .usage import PATH_PLACEHOLDER, describe_requirements
 
 if TYPE_CHECKING:
     import pandas
@@ -120,12 +119,12 @@ class Result:
     @property
     def lora_path(self) -> Path:
         """The folder of the best round's adapter, in the format of diffusers or peft."""
-        return RunPaths(self.folder).lora
+        return self.config.paths.lora
 
     @property
     def report_path(self) -> Path:
         """The report, one HTML file."""
-        return RunPaths(self.folder).report
+        return self.config.paths.report
 
     @property
     def sidecar_paths(self) -> list[Path]:
@@ -138,9 +137,10 @@ class Result:
 
         They do not ask to copy a LoRA that the verdict advises against.
         """
+        requirements = describe_requirements(self.config, has_file=self.comfyui_path is not None)
         if self.comfyui_path and self.verdict.may_be_used:
-            return describe_usage(self.config, self.comfyui_path.name)
-        return describe_requirements(self.config, has_file=self.comfyui_path is not None)
+            return [f"Copy {self.comfyui_path.name} to ComfyUI/models/loras.", *requirements]
+        return requirements
 
     @property
     def base(self) -> tuple[Evaluation, ...]:
@@ -181,11 +181,7 @@ class Result:
         if size is None or "full-size" not in self.final:
             return None
         [aligned] = self.final["full-size"].aligned
-        gains = []
-        for name in ("reward", *aligned.judges):
-            if name in aligned.gains:
-                mean, bounds = format_interval(aligned.gains[name])
-                gains.append(f"{name} {mean} ({bounds})")
+        gains = format_gains(aligned, ("reward", *aligned.judges))
         return f"At {size.width}x{size.height} pixels, the gains are: {', '.join(gains) or 'not measured'}."
 
     @property
@@ -323,30 +319,28 @@ class Result:
         lines.append(" ".join(describe_requirements(self.config, has_file=self.comfyui_path is not None)))
         return [line for line in lines if line]
 
+    def _describe_gain(self) -> str:
+        if "reward" not in self.aligned[0].gains:
+            return ""
+        mean, bounds = format_interval(self.aligned[0].gains["reward"])
+        return f"Exported round {self.exported.round}: reward {mean} over the base model (95%: {bounds})."
+
     def __repr__(self) -> str:
         lines = [*self.list_closing_lines(), *self.notes]
-        gain = self.aligned[0].gains.get("reward")
-        if gain is not None:
-            mean, bounds = format_interval(gain)
-            lines.insert(1, f"Exported round {self.exported.round}: reward {mean} over the base model (95%: {bounds}).")
+        if gain := self._describe_gain():
+            lines.insert(1, gain)
         return "\n".join(lines).replace("\N{MINUS SIGN}", "-")  # which Windows cannot print to a file
 
     def _repr_html_(self) -> str:
         """Render the result in an iframe, which isolates its styles from the notebook's."""
-        gain = self.aligned[0].gains.get("reward")
         html = render_page(
             "result.html.jinja",
             title=self.config.name,
-            verdict=self.verdict,
-            notes=self.notes,
-            usage=self.usage,
-            round=self.exported.round,
-            gain=format_interval(gain) if gain else None,
+            result=self,
+            gain=self._describe_gain(),
             pairs=[(base.prompt.text, view_pair(base, aligned)) for base, aligned in self.list_pairs(MAX_PAIRS)],
             previews=self.read_previews(),
             charts=[draw_chart(*chart) for chart in build_held_out_curves(self.reports, self.config.trained_rewards)],
-            lora_path=self.lora_path,
-            report_path=self.report_path,
         )
         style = "width: 100%; height: 640px; border: 0"
         return f'<iframe srcdoc="{escape(html)}" onload="{RESIZE_SCRIPT}" style="{style}"></iframe>'

@@ -26,11 +26,6 @@ def get_public_name(path: str) -> str:
     return PureWindowsPath(path.partition("?")[0]).name  # it takes both kinds of slashes
 
 
-def describe_usage(config: RunConfig, file_name: str) -> list[str]:
-    """Say where to copy a run's file for ComfyUI, and what else it needs to give the images of the report."""
-    return [f"Copy {file_name} to ComfyUI/models/loras.", *describe_requirements(config, has_file=True)]
-
-
 def describe_requirements(config: RunConfig, *, has_file: bool) -> list[str]:
     """Say what a LoRA needs to give the images of the report. `has_file` is whether it has a file for ComfyUI."""
     sentences = []

@@ -67,12 +67,8 @@ def distinct_2(texts: Sequence[str]) -> float:
     Returns:
         A value from 0 to 1, or NaN if no text has two words.
     """
-    bigrams = []
-    for text in texts:
-        bigrams.extend(_list_bigrams(text))
-    if not bigrams:
-        return math.nan
-    return len(set(bigrams)) / len(bigrams)
+    bigrams = [bigram for text in texts for bigram in _list_bigrams(text)]
+    return len(set(bigrams)) / len(bigrams) if bigrams else math.nan
 
 
 def text_distance(first: str, second: str) -> float:

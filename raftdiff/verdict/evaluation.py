@@ -146,7 +146,8 @@ def summarize_evaluation(
     if not all(math.isnan(value) for value in diversities):
         per_sample["diversity"] = diversities
     if any(sample.prediction_norm for sample in samples):
-        per_sample[PREDICTION_NORM] = [_get_prediction_norm(sample) for sample in samples]
+        norms = [sample.prediction_norm or math.nan for sample in samples]
+        per_sample[PREDICTION_NORM] = np.where(invalid_N, math.nan, norms).tolist()
     if all(sample.completion is not None for sample in samples):
         per_sample[TRUNCATED] = [float(is_truncated(sample)) for sample in samples]
     if kl:
@@ -266,9 +267,3 @@ def _check_same_size(base: Evaluation, num_samples: int) -> None:
             f"the base model was evaluated on {max(other_sizes)} samples and this model on {num_samples}; "
             "paired gains need the same prompts and seeds, so evaluate the base model again"
         )
-
-
-def _get_prediction_norm(sample: Sample) -> float:
-    if sample.invalid_reason or not sample.prediction_norm:
-        return math.nan
-    return sample.prediction_norm

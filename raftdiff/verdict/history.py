@@ -356,17 +356,13 @@ class History:
             `falls` below all earlier ones.
         """
         is_penalty = name in self.config.penalties
-        means, half_width = self._get_curve(name)
+        sign = -1 if is_penalty else 1
+        means = [sign * get_mean(evaluation, name) for evaluation in self.evaluations.values()]
+        last_gain = self.evaluations[self.rounds[-1]].gains.get(name)
+        half_width = (last_gain.high - last_gain.low) / 2 if last_gain else math.nan
         if means[-1] < max(means) - half_width:
             return "rises" if is_penalty else "falls"
         num_recent = min(patience, len(self.rounds))
         if max(means[-num_recent:]) - max(means[:-num_recent]) > half_width:
             return "falls" if is_penalty else "rises"
         return "stalls"
-
-    def _get_curve(self, name: str) -> tuple[list[float], float]:
-        """Return the means of a metric, signed so that higher is better, and the half-width of its last gain."""
-        sign = -1 if name in self.config.penalties else 1
-        means = [sign * get_mean(evaluation, name) for evaluation in self.evaluations.values()]
-        gain = self.evaluations[self.rounds[-1]].gains.get(name)
-        return means, (gain.high - gain.low) / 2 if gain else math.nan

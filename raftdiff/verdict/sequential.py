@@ -136,9 +136,8 @@ def _is_unconfirmed(evidence: History, round: int) -> bool:
 def _lacks_gain(evidence: History, round: int) -> bool:
     if evidence.objective != "reward":
         return False
-    return not evidence.compare_at_level("reward", round, level=CONFIDENCE_LEVEL).low > 0 or evidence.rules_out_gain(
-        round
-    )
+    is_significant = evidence.compare_at_level("reward", round, level=CONFIDENCE_LEVEL).low > 0
+    return not is_significant or evidence.rules_out_gain(round)
 
 
 def _is_gain_open(evidence: History, round: int) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 
 from raftdiff.assembly.devices import can_offload
 from raftdiff.config.recipes import BATCH_SIZES
@@ -35,13 +36,13 @@ def choose_without_estimate(config: RunConfig, gpu: GpuSpec, keys: Collection[st
     return {"sampling.batch_size": _list_batch_sizes(max(default, limit))[0]}
 
 
+@dataclass(frozen=True)
 class _Chooser:
     """Each step takes an estimate, and returns the choices that it adds to its settings."""
 
-    def __init__(self, gpu: GpuSpec, keys: Collection[str], num_samples: int):
-        self._gpu = gpu
-        self._keys = keys
-        self._num_samples = num_samples
+    gpu: GpuSpec
+    keys: Collection[str]
+    num_samples: int
 
     def choose(self, resources: ResourceEstimate) -> Choices:
         quantization = self._choose_quantization(resources)
@@ -58,7 +59,7 @@ class _Chooser:
     def _choose_quantization(self, resources: ResourceEstimate) -> Choices:
         """Quantizing changes the model, so it is the last resort."""
         config = resources.config
-        if "model.quantization" not in self._keys or config.adapter.method != "lora":
+        if "model.quantization" not in self.keys or config.adapter.method != "lora":
             return {}
         savers = {"model.gradient_checkpointing": True, "model.offload": "components"}
         smallest = resources.with_settings(self._keep_open(savers))
@@ -66,14 +67,14 @@ class _Chooser:
         if config.model.gradient_checkpointing is False:  # which 8 bits need
             candidates.pop()
         for candidate in candidates:
-            peaks = smallest.with_settings(candidate).memory(self._gpu.memory, images=1)
-            if max(peaks.values()) <= self._gpu.memory:
+            peaks = smallest.with_settings(candidate).memory(self.gpu.memory, images=1)
+            if max(peaks.values()) <= self.gpu.memory:
                 return candidate
         return {"model.quantization": "nf4"}
 
     def _choose_offloading(self, resources: ResourceEstimate) -> Choices:
         """Choose how the run would offload, if it has to."""
-        if "model.offload" not in self._keys or not can_offload(resources.config):
+        if "model.offload" not in self.keys or not can_offload(resources.config):
             return {}
         stages = resources.with_settings({"model.offload": "stages"})
         fits = self._fits(stages, "encode") and self._fits_on_host(stages)
@@ -92,9 +93,9 @@ class _Chooser:
         return sampling | slicing | self._choose_training(resources)
 
     def _choose_sampling_batch(self, resources: ResourceEstimate) -> Choices:
-        limit = min(MAX_BATCH_SIZE, MAX_BATCH_PIXELS / resources.profile.num_pixels, self._num_samples)
+        limit = min(MAX_BATCH_SIZE, MAX_BATCH_PIXELS / resources.profile.num_pixels, self.num_samples)
         stages = ["denoise", "score"]
-        if "model.vae_slicing" not in self._keys:
+        if "model.vae_slicing" not in self.keys:
             stages.append("decode")
         for size in _list_batch_sizes(limit):
             choice = self._keep_open({"sampling.batch_size": size})
@@ -111,22 +112,22 @@ class _Chooser:
         fitting = []
         for value in values:
             choice = self._keep_open({"model.gradient_checkpointing": value})
-            size = resources.with_settings(choice).choose_micro_batch_size(self._gpu.memory)
+            size = resources.with_settings(choice).choose_micro_batch_size(self.gpu.memory)
             choice |= self._keep_open({"training.micro_batch_size": size})
             if self._fits(resources.with_settings(choice), "train"):
                 fitting.append(choice)
-        return min(fitting, key=lambda each: resources.with_settings(each).step_seconds(self._gpu), default=choice)
+        return min(fitting, key=lambda each: resources.with_settings(each).step_seconds(self.gpu), default=choice)
 
     def _fits(self, resources: ResourceEstimate, *stages: str) -> bool:
-        peaks = resources.memory(self._gpu.memory)
+        peaks = resources.memory(self.gpu.memory)
         peaks["score"] *= USABLE_GPU_FRACTION  # it needs no margin: nearly all of it is weights, whose size is known
-        return all(peaks[stage] <= USABLE_GPU_FRACTION * self._gpu.memory for stage in stages)
+        return all(peaks[stage] <= USABLE_GPU_FRACTION * self.gpu.memory for stage in stages)
 
     def _fits_on_host(self, resources: ResourceEstimate) -> bool:
-        return resources.host_memory(self._gpu.memory) <= self._gpu.host_memory
+        return resources.host_memory(self.gpu.memory) <= self.gpu.host_memory
 
     def _keep_open(self, choices: Mapping[str, object]) -> Choices:
-        return {key: value for key, value in choices.items() if key in self._keys}
+        return {key: value for key, value in choices.items() if key in self.keys}
 
 
 def _list_batch_sizes(limit: float) -> list[int]:

@@ -101,9 +101,8 @@ class ProfileSettings:
     compute_dtype: str
     decodes_with_gradients: bool
     tiles_backward: bool
-    can_merge: bool
-    records_log_probs: bool
-    """Then sampling does not merge the LoRA. Evaluations do, but their saving is not counted."""
+    merges_lora: bool
+    """Whether sampling does. With log-probabilities only evaluations do, whose saving is not counted."""
 
     @classmethod
     def from_run(cls, config: RunConfig, algorithm: Algorithm) -> ProfileSettings:
@@ -119,6 +118,5 @@ class ProfileSettings:
             compute_dtype="bf16" if precision == "auto" else precision,
             decodes_with_gradients=algorithm.needs_reward_gradients,
             tiles_backward=algorithm.needs_reward_gradients and model.vae_tiling,
-            can_merge=model.quantization is None,
-            records_log_probs=algorithm.noise_level is not None,
+            merges_lora=model.quantization is None and algorithm.noise_level is None,
         )

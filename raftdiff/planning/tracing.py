@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
@@ -85,7 +84,8 @@ def trace_model(settings: ProfileSettings) -> ModelProfile | None:
             materialize_weights(denoiser)
             materialize_weights(vae)
             denoise = partial(denoiser, **make_denoiser_inputs(denoiser, height, width))
-            sampling = _measure_pass(denoiser, denoise, merge=settings.can_merge and not settings.records_log_probs)
+            with merge_in_forward(denoiser, check_rounding=False) if settings.merges_lora else nullcontext():
+                sampling = measure_blocks(denoiser, denoise)
             with torch.autocast(device_type, compute_dtype, enabled=compute_dtype != torch.float32):
                 training = reference = measure_blocks(denoiser, denoise)
                 if settings.adapter.method != "full":
@@ -117,11 +117,6 @@ def trace_model(settings: ProfileSettings) -> ModelProfile | None:
         decoding=decoding,
         num_decodes_with_gradients=_count_decodes_with_gradients(latents, settings),
     )
-
-
-def _measure_pass(denoiser: Any, denoise: Callable[[], object], *, merge: bool) -> PassCost:
-    with merge_in_forward(denoiser, check_rounding=False) if merge else nullcontext():
-        return measure_blocks(denoiser, denoise)
 
 
 def _list_tile_sizes(latents: torch.Tensor, settings: ProfileSettings) -> list[tuple[int, int]]:

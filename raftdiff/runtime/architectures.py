@@ -63,10 +63,7 @@ def _get_architecture(config: PreTrainedConfig) -> str:
 
 
 def _find_task(architecture: str) -> str | None:
-    for task in _TASK_DESCRIPTIONS:
-        if architecture in _list_architectures(task):
-            return task
-    return None
+    return next((task for task in _TASK_DESCRIPTIONS if architecture in _list_architectures(task)), None)
 
 
 def _get_model_mapping(task: str) -> object:

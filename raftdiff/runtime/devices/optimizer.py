@@ -147,11 +147,7 @@ def load_optimizer_tensors(
 
 def _list_parameters(optimizer: torch.optim.Optimizer) -> list[tuple[torch.Tensor, dict[str, Any]]]:
     """List each parameter with its parameter group, in order."""
-    parameters = []
-    for group in optimizer.param_groups:
-        for parameter in group["params"]:
-            parameters.append((parameter, group))
-    return parameters
+    return [(parameter, group) for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def _to_tensor(number: float) -> torch.Tensor:

@@ -32,10 +32,17 @@ def default_torch_state() -> Iterator[None]:
         stack.enter_context(torch.inference_mode(False))
         stack.enter_context(torch.enable_grad())
         stack.enter_context(torch.autograd.set_detect_anomaly(False))  # fp16 gradients overflow by design
-        stack.enter_context(_disable_autocast())
         if _callers_cudnn_attention.get() is None:
             stack.enter_context(_restore_gpu_flags())
             set_cudnn_attention(False)
+
+        # torch clears its cache of cast weights only when the outermost autocast context exits. Inside the caller's,
+        # the run's own autocast would keep using the casts of the LoRA from before the first optimizer step.
+        stack.callback(torch.set_autocast_cache_enabled, torch.is_autocast_cache_enabled())
+        torch.set_autocast_cache_enabled(False)
+        for device_type in AUTOCAST_DEVICE_TYPES:
+            stack.callback(torch.set_autocast_enabled, device_type, torch.is_autocast_enabled(device_type))
+            torch.set_autocast_enabled(device_type, False)
 
         stack.callback(torch.set_default_dtype, torch.get_default_dtype())
         torch.set_default_dtype(torch.float32)
@@ -92,19 +99,3 @@ def _get_memory_fractions() -> dict[int, float]:
         return {}
     fractions = {index: torch.cuda.get_per_process_memory_fraction(index) for index in range(torch.cuda.device_count())}
     return {index: fraction for index, fraction in fractions.items() if fraction < 1}
-
-
-@contextmanager
-def _disable_autocast() -> Iterator[None]:
-    """Turn off the caller's autocast, and the cache of cast weights.
-
-    torch clears this cache only when the outermost autocast context exits. Inside the caller's, the run's own autocast
-    would keep using the casts of the LoRA from before the first optimizer step.
-    """
-    with ExitStack() as stack:
-        stack.callback(torch.set_autocast_cache_enabled, torch.is_autocast_cache_enabled())
-        torch.set_autocast_cache_enabled(False)
-        for device_type in AUTOCAST_DEVICE_TYPES:
-            stack.callback(torch.set_autocast_enabled, device_type, torch.is_autocast_enabled(device_type))
-            torch.set_autocast_enabled(device_type, False)
-        yield

@@ -43,10 +43,7 @@ def all_gather(local: Mapping[Key, Value]) -> dict[Key, Value]:
     Args:
         local: the results of this process. They are pickled and sent to all others, so they should be small.
     """
-    merged: dict[Key, Value] = {}
-    for results in gather_object([dict(local)]):
-        merged.update(results)
-    return merged
+    return dict(gather_object(list(local.items())))
 
 
 def broadcast(accelerator: Accelerator, value: Value) -> Value:

@@ -34,10 +34,8 @@ def all_reduce_metrics(accelerator: Accelerator, sums: Mapping[str, float]) -> d
     if accelerator.num_processes == 1:
         return dict(sums)
     sums_by_rank = gather_object([dict(sums)])
-    totals = {}
-    for name in sorted(set().union(*sums_by_rank)):
-        totals[name] = math.fsum(rank_sums.get(name, 0.0) for rank_sums in sums_by_rank)
-    return totals
+    names = sorted(set().union(*sums_by_rank))
+    return {name: math.fsum(rank_sums.get(name, 0.0) for rank_sums in sums_by_rank) for name in names}
 
 
 def all_reduce_gradients(accelerator: Accelerator, parameters: Sequence[torch.nn.Parameter]) -> None:

@@ -39,7 +39,7 @@ class SampleMapper:
 
         def compute_batch(indices: Sequence[int]) -> dict[int, float]:
             batch = [samples[index] for index in indices]
-            return dict(zip(indices, self.batcher.run(len(batch), lambda rows: compute(batch[rows])), strict=True))
+            return dict(zip(indices, self.batcher.map(compute, batch), strict=True))
 
         batches = group_indices([sample.size for sample in samples], self.batch_size)
         values: dict[int, float] = {}

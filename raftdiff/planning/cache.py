@@ -107,7 +107,9 @@ def reads_prompts_cached(reward: RewardConfig) -> bool:
     """Return `reads_prompts` of a built-in reward, from the cache if possible. False for other rewards."""
     if not REWARDS.is_builtin(reward.name):
         return False
-    return bool(_load_or_compute(("reads-prompts", reward.name), bool, lambda: reads_prompts(REWARDS.load(reward.name))))
+    return bool(
+        _load_or_compute(("reads-prompts", reward.name), bool, lambda: reads_prompts(REWARDS.load(reward.name)))
+    )
 
 
 def _load_or_compute(

@@ -67,7 +67,7 @@ def check_download(error: BaseException, name: str, advice: str = "") -> None:
                 "on another disk"
             ) from error
         cause = cause.__cause__ or cause.__context__
-    messages = {  # the first match wins
+    messages: dict[type[Exception], str] = {  # the first match wins
         GatedRepoError: f"needs a login: accept its license at https://huggingface.co/{name}, then run `hf auth login` "
         "or set HF_TOKEN",
         RepositoryNotFoundError: "is not a folder, and the Hub has no such model: check its name, run `hf auth login` "

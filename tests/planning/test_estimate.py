@@ -101,6 +101,17 @@ def test_batch_shares_the_merge_of_a_lora():
     assert cost.seconds(1, torch.inf, batch_size=4) == 256 / 4 + 2048
 
 
+@pytest.mark.parametrize(("guidance_scale", "num_rows"), [(0, 1), (1, 1), (5, 2), (None, 2)])
+def test_only_guidance_doubles_the_activations_of_sampling(guidance_scale, num_rows):
+    costs = dict.fromkeys(("sampling", "training", "reference", "decoding"), PassCost(kernels=[], peak=100))
+    sizes = {"trained_parameters": 1, "num_pixels": 1, "num_tile_pixels": 1, "num_latent_values": 1}
+    profile = ModelProfile(components={}, is_unet=True, num_decodes_with_gradients=3, **sizes, **costs)
+    settings = {"model": {"path": SDXL}, "rewards": ["jpeg"], "sampling": {"guidance_scale": guidance_scale}}
+    config = parse_config(settings, where="test")
+    estimate = ResourceEstimate(config=config, algorithm=build_algorithm(config), profile=profile)
+    assert estimate.activations["denoise"] == 100 * num_rows
+
+
 def test_times_match_hand_computed_values():
     gpu = replace(find_gpu("RTX 4090"), flops_per_s=1, efficiency=1)
     seconds_by_pass = {"sampling": 2, "training": 7, "reference": 3, "decoding": 11}

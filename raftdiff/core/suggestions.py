@@ -59,12 +59,12 @@ def suggest_name(name: str, names: Collection[str]) -> str:
 
 
 def check_choice(option: str, value: object, choices: object) -> None:
-    """Check that an option has one of the values of `choices`, a `Literal` type of strings.
+    """Check that an option has one of the values of `choices`, a `Literal` type.
 
     Raises:
         ConfigError: the value is not one of `choices`.
     """
     allowed = get_args(choices)
     if value not in allowed:
-        suggestion = suggest_name(str(value), allowed)
-        raise ConfigError(f"{option} is {value!r}{suggestion} (choose from {', '.join(allowed)})")
+        names = [str(choice) for choice in allowed]
+        raise ConfigError(f"{option} is {value!r}{suggest_name(str(value), names)} (choose from {', '.join(names)})")

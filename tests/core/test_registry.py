@@ -110,6 +110,14 @@ def test_invalid_plugin_options_are_rejected(options: dict, line: str):
         validate_options(Plugin, options, "the plugin", page="docs/plugin.md")
 
 
+def test_choices_of_an_option_may_be_numbers():
+    class Signed:
+        def __init__(self, sign: Literal[1, -1] = 1) -> None: ...
+
+    with pytest.raises(ConfigError, match=re.escape("option 'sign' is 0 (choose from 1, -1)")):
+        validate_options(Signed, {"sign": 0}, "the plugin", page="docs/plugin.md")
+
+
 def test_custom_code_requires_flag(other_package: str):
     with pytest.raises(ConfigError, match="--allow-code"):
         REWARDS.load(f"{other_package}:Loudness")

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 from raftdiff.config.loading import validate_settings
 from raftdiff.config.schema import ModelConfig
@@ -203,5 +203,5 @@ def _hash_link(record: ImageRecord) -> str:
 
 
 def _parse_row(row: sqlite3.Row) -> GalleryImage:
-    flags = {"favorite": bool(row["favorite"]), "is_deleted": bool(row["is_deleted"])}
+    flags: dict[str, Any] = {"favorite": bool(row["favorite"]), "is_deleted": bool(row["is_deleted"])}
     return GalleryImage(**dict(row, **flags, scores=json.loads(row["scores"])))

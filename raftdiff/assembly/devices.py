@@ -227,10 +227,10 @@ def resolve_dtypes(
             return reward
         return reward.model_copy(update={"options": reward.options | {"dtype": dtype}})
 
-    kept = _keep_saved_dtypes(replace_settings(config, {"model.dtype": model_dtype}), saved)
+    restored = _keep_saved_dtypes(replace_settings(config, {"model.dtype": model_dtype}), saved)
     changes = {
-        "model.dtype": resolve_dtype(kept.model.dtype, device),
-        "training.precision": resolve_dtype(kept.training.precision, device),
+        "model.dtype": resolve_dtype(restored.model.dtype, device),
+        "training.precision": resolve_dtype(restored.training.precision, device),
         "rewards": [with_dtype(reward) for reward in config.rewards],
         "evaluation.held_out_rewards": [with_dtype(reward) for reward in config.evaluation.held_out_rewards],
     }

@@ -76,7 +76,7 @@ def compare_methods(
     runs = config.runs()
     runs = _share_triggers(runs, allow_code=allow_code)
     runs = _share_reward_scale(runs, allow_code=allow_code)
-    _check_same_held_out([run_config for _, run_config in runs])
+    _check_same_held_out([run_config for _, run_config in runs], allow_code=allow_code)
 
     outcomes: list[RunOutcome] = []
     for method, given_config in runs:
@@ -146,10 +146,10 @@ def _share_reward_scale(runs: Sequence[tuple[str, RunConfig]], *, allow_code: bo
     ]
 
 
-def _check_same_held_out(configs: Sequence[RunConfig]) -> None:
+def _check_same_held_out(configs: Sequence[RunConfig], *, allow_code: bool) -> None:
     """Raise ConfigError if some runs hold out prompts by default, while those that train only on data do not."""
     by_default = [config for config in configs if config.evaluation.hold_out and not config.evaluation.prompts]
-    sampling = [config for config in by_default if build_algorithm(config).trains_on != "data"]
+    sampling = [config for config in by_default if build_algorithm(config, allow_code=allow_code).trains_on != "data"]
     if not sampling or len(sampling) == len(by_default):
         return
     training, held_out = build_prompts(sampling[-1])

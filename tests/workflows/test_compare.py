@@ -288,6 +288,16 @@ def test_methods_with_same_settings_but_other_evaluation_prompts_are_rejected(tm
         compare_with(config, lambda run_config: file.write_text(run_config.name))
 
 
+@pytest.mark.integration
+def test_method_from_a_file_is_compared_if_code_is_allowed(tmp_path):
+    (tmp_path / "mine.py").write_text("from raftdiff.algorithms.raft import Raft as Mine", encoding="utf-8")
+    settings = make_settings(tmp_path, methods={"mine": {"algorithm": f"{tmp_path / 'mine.py'}:Mine"}})
+    settings["base"]["rewards"] = ["jpeg"]
+    make_tiny_pipeline().save_pretrained(tmp_path / "model")
+    comparison = compare_methods(CompareConfig.model_validate(settings), allow_code=True)
+    assert [result.method for result in comparison.methods] == ["mine"]
+
+
 def test_methods_that_would_hold_out_different_prompts_are_rejected_before_training(tmp_path):
     base = make_settings(tmp_path)["base"] | {"prompts": {"source": [f"circle {index}" for index in range(40)]}}
     Image.new("RGB", (16, 16)).save(tmp_path / "0.png")

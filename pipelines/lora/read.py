@@ -116,10 +116,20 @@ def match_layers(
             converted = convert_to_diffusers(state, file_keys, pipeline)
             converted_layers = list_layer_names(converted)
             converted_map = index.find(converted_layers)
-            if converted and len(converted_map) == len(converted_layers):  # FLUX.2's converter drops unknown names
+            if converted and len(converted_map) == len(converted_layers):
+                if _count_updates(converted) < _count_updates(state):  # some converters drop unknown names
+                    raise WeightsError(
+                        f"{file} has layers that diffusers cannot load into {type(pipeline).__name__}; "
+                        "use a LoRA that was trained on this model's denoiser alone"
+                    )
                 state = converted
                 layer_map = converted_map
     return _map_to_pipeline(f"{file} does not fit {type(pipeline).__name__}", state, layer_map, index)
+
+
+def _count_updates(state: Mapping[str, torch.Tensor]) -> int:
+    """Count the nonzero values of all B matrices, which splitting a fused layer does not change."""
+    return sum(int(tensor.count_nonzero()) for name, tensor in state.items() if name.endswith(LORA_B))
 
 
 def _find_lora_keys(file: Path, tensors: Mapping[str, torch.Tensor], index: LayerIndex) -> dict[str, str]:

@@ -287,6 +287,22 @@ def test_invalid_lora_error_gives_reason(family: str, change: Callable[[dict], d
         read_lora(file, make_pipeline(family))
 
 
+@pytest.mark.parametrize("family", ["flux", "flux2"])
+def test_layer_that_diffusers_would_drop_is_an_error(family, tmp_path):
+    file, pipeline = tmp_path / "lora.safetensors", make_pipeline(family)
+    size = pipeline.transformer.transformer_blocks[0].attn.to_q.in_features
+
+    def describe_layer(name):
+        return {name + KOHYA[0]: torch.ones(2, size), name + KOHYA[1]: torch.ones(size, 2)}
+
+    state = describe_layer("lora_unet_double_blocks_0_img_attn_proj")
+    save_file(state, file)
+    assert len(read_lora(file, pipeline)) == 2
+    save_file(state | describe_layer("lora_unet_distilled_guidance_layer_in_proj"), file)
+    with pytest.raises(WeightsError, match="layers (are not in it|that diffusers cannot load)"):
+        read_lora(file, pipeline)
+
+
 @pytest.mark.parametrize(
     ("names", "suffixes"),
     [

@@ -3,7 +3,7 @@
 RAFT ranks by r - beta log(p / p_reference) (arXiv 2304.06767, section 3.3). The scale of an image's estimated log-ratio
 depends on the model, so only its standard score z within the prompt is used:
 
-    penalty = kl_weight * max(saturation * distance, 0.8 * correlation * gain) * std(r) * z(log-ratio)
+    penalty = kl_weight * max(saturation * distance, 0.6 * correlation * gain) * std(r) * z(log-ratio)
     distance = max(total drift, 0.2 * gain)
 
 The penalty starts at 0, which lets a weak signal through, and grows until it balances the reward.
@@ -34,7 +34,7 @@ from raftdiff.core.types import Group, ScoredSample
 from raftdiff.functional.selection import reward_key
 
 DRIFT_PER_GAIN = 0.2
-CORRELATION_WEIGHT = 0.8  # the default penalty then balances every reward at a gain of 2.1, that of the best of 32
+CORRELATION_WEIGHT = 0.6  # the default penalty then stops a gain at 2.8. A rare class takes over 2 to become the rule
 # So that an outlier in the first round does not stop a run.
 MAX_SATURATION = 4.0
 MAX_GAIN = 4.0

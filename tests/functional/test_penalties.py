@@ -68,9 +68,9 @@ def make_correlated_round(correlation, gain):
     return [make_group(r=rewards)], [make_group(r=rewards + gain, log_ratios=list(log_ratios))]
 
 
-@pytest.mark.parametrize("correlation", [0.25, 0.7, 1.0])
+@pytest.mark.parametrize("correlation", [0.4, 0.7, 1.0])
 def test_penalty_balances_every_strong_reward_at_the_same_gain(correlation):
-    [group], _ = penalize(*make_correlated_round(correlation, gain=25 / 12), kl_weight=0.6, total_drift=0.1)
+    [group], _ = penalize(*make_correlated_round(correlation, gain=25 / 9), kl_weight=0.6, total_drift=0.1)
     assert np.dot([reward_key(scored) for scored in group.samples], [1, 1, -1, -1]) == pytest.approx(0)
 
 

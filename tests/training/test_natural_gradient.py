@@ -223,4 +223,4 @@ def test_state_keeps_the_spread_of_the_first_round_whose_scores_varied(tmp_path)
     metrics = update(second, [5.0, 7.0])
     assert metrics["saturation"] == pytest.approx(3)
     assert metrics["gain"] == 4
-    assert metrics["kl_penalty"] == pytest.approx(KL_WEIGHT * 0.2 * 4 * max(3, metrics["correlation"] / 0.25))
+    assert metrics["kl_penalty"] == pytest.approx(KL_WEIGHT * 4 * max(0.2 * 3, 0.6 * metrics["correlation"]))

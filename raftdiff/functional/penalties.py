@@ -39,6 +39,7 @@ CORRELATION_WEIGHT = 0.6  # the default penalty then stops a gain at 2.8. A rare
 MAX_SATURATION = 4.0
 MAX_GAIN = 4.0
 MAX_MULTIPLIER = 2.0
+MIN_FALL = 2.0  # in standard errors. With less, a lucky first round would hold back the other rewards for a whole run
 
 
 class RewardStatistics(NamedTuple):
@@ -61,8 +62,8 @@ class RewardProgress:
     Attributes:
         first: the first round. Its `spread` is that of the first one in which the scores varied.
         latest: the latest round.
-        multiplier: grows while the mean is more than a standard error below the first round's, as a Lagrange
-            multiplier does in Moskovitz et al. (arXiv 2310.04373).
+        multiplier: grows while the mean is clearly below the first round's, as a Lagrange multiplier does in
+            Moskovitz et al. (arXiv 2310.04373).
     """
 
     first: RewardStatistics
@@ -72,7 +73,7 @@ class RewardProgress:
     def observe(self, latest: RewardStatistics) -> RewardProgress:
         """Return the progress after a round of new samples."""
         first = self.first._replace(spread=self.first.spread or latest.spread)
-        shortfall = latest.sign * (first.mean - latest.mean) - math.hypot(first.error, latest.error)
+        shortfall = latest.sign * (first.mean - latest.mean) - MIN_FALL * math.hypot(first.error, latest.error)
         multiplier = self.multiplier + shortfall / (max(first.std, latest.std) or math.inf)
         return RewardProgress(first, latest, min(max(multiplier, 0.0), MAX_MULTIPLIER))
 

@@ -184,11 +184,11 @@ def test_multiplier_grows_while_a_reward_is_worse_than_at_first(weight):
 
     progress = {}
     multipliers = []
-    for change in (0, -0.5, -1, -1, 5, -9):
+    for change in (0, -1, -2, -2, 5, -9):
         progress = observe_rewards(progress, make_round(change))
         multipliers.append(progress["b"].multiplier)
     error = 0.5**0.5  # of the difference between two means of four scores with a std of 1
-    assert multipliers == pytest.approx([0, 0, 1 - error, 2 - 2 * error, 0, MAX_MULTIPLIER])
+    assert multipliers == pytest.approx([0, 0, 2 - 2 * error, 4 - 4 * error, 0, MAX_MULTIPLIER])
     assert progress["a"].multiplier == 0
     bonus = MAX_MULTIPLIER * 2**0.5 * weight
     groups, _ = protect_rewards(make_round(0), progress)

@@ -1,7 +1,7 @@
 # The toy model learns a taste for dark backgrounds, unless the prompt names another. `raftdiff demo` runs it.
 name: demo
 model: {path: shapes}
-rounds: 7 # a clear taste needs few images
+rounds: 12 # with fewer, the average keeps too much noise, and some seeds follow prompts worse
 rewards:
   - {name: image-stats, label: brightness, weight: -1.5, options: {metric: brightness}}
   - {name: aesthetic, weight: 1.0, options: {model: shapes, head: shapes}}
@@ -28,7 +28,7 @@ prompts:
     - two green triangles on a gray background
     - two purple crosses on a white background
 evaluation:
-  every: 7
+  every: 12
   num_interim_prompts: null
   seeds_per_prompt: 4
   min_diversity: 0.3 # images of one prompt differ most in their backgrounds, which this taste gives up

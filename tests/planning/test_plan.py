@@ -382,14 +382,14 @@ def test_time_is_measured_seconds_times_counts(tmp_path):
     assert made.seconds == {"sample": 16.0, "score": 8.0, "train": 24.0, "evaluate": 36.0}
 
 
-@pytest.mark.parametrize(("sample_s", "expected"), [(0.0, "about 3 to 13 min"), (8.0, "about 65 min")])
+@pytest.mark.parametrize(("sample_s", "expected"), [(0.0, "about 3 to 13 min"), (8.0, "about 105 min")])
 def test_summary_gives_a_range_if_the_final_evaluation_may_add_much(sample_s, expected):
     seconds = {"sample": sample_s, "score": 0.0, "log-ratio": 0.0, "train": 0.0, "evaluate": 1.0}
     disk = {"samples": 0, "evaluation": 0, "checkpoints": 0, "lora": 0}
     speed = PerformanceEstimate(
         seconds=seconds, pass_seconds={"curvature": 0, "drift": 0}, parameters=1, source="", disk=disk
     )
-    # 448 samples; 196 images in evaluations and previews, and up to 608 more
+    # 768 samples; about 200 images in evaluations and previews, and up to 608 more
     assert f": {expected}," in format_summary(replace(plan(load_preset("demo")), speed=speed))
 
 
@@ -402,11 +402,11 @@ def test_time_includes_step_size_and_fixed_costs():
         source="",
     )
     seconds = replace(plan(load_preset("demo")), speed=speed).seconds
-    # 7 rounds of 64 images, with the counts of `test_demo_counts_match_hand_computed_values`
-    assert seconds["sample"] == 7 * (64 + 3)
-    assert seconds["train"] == 7 * (64 * 2 - 32 * 0.5)
-    assert seconds["curvature"] == (96 + 6 * 24) * 0.25
-    assert seconds["drift"] == (52 + 6 * 16) * 0.125
+    # 12 rounds of 64 images, with the counts of `test_demo_counts_match_hand_computed_values`
+    assert seconds["sample"] == 12 * (64 + 3)
+    assert seconds["train"] == 12 * (64 * 2 - 32 * 0.5)
+    assert seconds["curvature"] == (96 + 11 * 24) * 0.25
+    assert seconds["drift"] == (52 + 11 * 16) * 0.125
     assert seconds["evaluate"] == 2 * 7
 
 

@@ -147,7 +147,7 @@ def test_incompatible_server_is_rejected(tmp_path):
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         nowhere = f"http://127.0.0.1:{free.getsockname()[1]}/v1"
-    with pytest.raises(EndpointError, match=r"start the sampling server there, or change sampling.vllm.base_url"):
+    with pytest.raises(EndpointError, match=r"start the sampling server there .* or change sampling.vllm.base_url"):
         sample(make_served_config(tmp_path, nowhere))
     with serve_replies(FakeVllm(max_lora_rank=1)) as (server, url):
         with pytest.raises(ConfigError, match=r"cannot load the LoRA in .*: HTTP 500: .*greater than max_lora_rank 1"):

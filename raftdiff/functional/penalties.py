@@ -34,7 +34,7 @@ from raftdiff.core.types import Group, ScoredSample
 from raftdiff.functional.selection import reward_key
 
 DRIFT_PER_GAIN = 0.2
-CORRELATION_WEIGHT = 0.6  # the default penalty then stops a gain at 2.8. A rare class takes over 2 to become the rule
+CORRELATION_WEIGHT = 0.6  # the default penalty then stops a gain at 2.8, which leaves room to learn a rare class
 # So that an outlier in the first round does not stop a run.
 MAX_SATURATION = 4.0
 MAX_GAIN = 4.0

@@ -124,6 +124,9 @@ class LayerIndex:
                 if name:
                     self.sizes[f"{component}.{name}"] = _get_layer_size(layer)
         self._by_normalized_name = {_normalize_name(name): name for name in self.sizes}
+        for name in self.sizes:  # kohya-ss and ComfyUI count T5 as the third text encoder, also in FLUX
+            if name.startswith("text_encoder_2.encoder.block."):
+                self._by_normalized_name.setdefault(_normalize_name(name.replace("_2.", "_3.", 1)), name)
         original_names = get_original_names(pipeline)
         for name, layer_name in self.find(original_names).items():
             self._by_normalized_name[_normalize_name(original_names[name])] = layer_name
@@ -151,8 +154,9 @@ def _normalize_name(name: str) -> str:
     """Remove the differences between the naming conventions of programs from a layer name."""
     name = re.sub(r"[._]+", "_", name)
     name = re.sub(r"^(base_model_model|diffusion_model|lora_transformer|lora_unet|lycoris)_", "", name)
-    name = re.sub(r"^lora_te([23])_", r"text_encoder_\1_", name)
-    name = re.sub(r"^lora_te1?_", "text_encoder_", name)
+    name = re.sub(r"^(lora_te1?|text_encoders_clip_l_transformer)_", "text_encoder_", name)
+    name = re.sub(r"^(lora_te2|text_encoders_clip_g_transformer)_", "text_encoder_2_", name)
+    name = re.sub(r"^(lora_te3|text_encoders_t5xxl_transformer)_", "text_encoder_3_", name)
     name = re.sub(r"orig_mod_|processor_|text_model_", "", name)  # transformers 5 has no `text_model` in CLIP
     name = name.replace("to_out_0", "to_out")
     return re.sub(r"self_attn_to_(\w+)$", r"self_attn_\1_proj", name)

@@ -35,6 +35,7 @@ from .names import (
     LayerIndex,
     UnknownNamesError,
     convert_to_diffusers,
+    get_layer_name,
     list_layer_names,
     to_peft_name,
 )
@@ -55,6 +56,8 @@ PLAIN_INITIALIZATIONS = (True, False, None, "gaussian", "eva", "orthogonal")
 UNSUPPORTED_OPTIONS = ("alora_invocation_tokens", "layer_replication", "use_qalora", "use_bdlora", "arrow_config")
 """The options with which a LoRA of peft does something other than adding B A to each weight."""
 TEXT_ENCODER_PREFIXES = ("text_encoder", "lora_te")
+REDUNDANT_PATTERN = re.compile(r"[._]attention[._](qkv|out)\.")
+"""Layers of Z-Image that some files have a second time, under the names of diffusers."""
 
 
 def read_lora(path: Path, pipeline: DiffusionPipeline) -> dict[str, torch.Tensor]:
@@ -112,24 +115,27 @@ def match_layers(
     layer_map = index.find(layers)
     if len(layer_map) < len(layers) and hasattr(pipeline, "lora_state_dict"):
         # The names may be those of the original model. Otherwise, the error below names the layers.
+        encoder_layers = {layer for layer, target in layer_map.items() if target.startswith("text_encoder")}
+        original = {name: tensor for name, tensor in state.items() if get_layer_name(name) not in encoder_layers}
         with suppress_lora_warnings(), suppress(UnknownNamesError):
-            converted = convert_to_diffusers(state, file_keys, pipeline)
+            converted = convert_to_diffusers(original, file_keys, pipeline)
             converted_layers = list_layer_names(converted)
             converted_map = index.find(converted_layers)
             if converted and len(converted_map) == len(converted_layers):
-                if _count_updates(converted) < _count_updates(state):  # some converters drop unknown names
+                if _count_updates(converted) < _count_updates(original):  # some converters drop unknown names
                     raise WeightsError(
                         f"{file} has layers that diffusers cannot load into {type(pipeline).__name__}; "
-                        "use a LoRA that was trained on this model's denoiser alone"
+                        "use the model that it was trained on"
                     )
-                state = converted
-                layer_map = converted_map
+                state = converted | {name: tensor for name, tensor in state.items() if name not in original}
+                layer_map = converted_map | {layer: layer_map[layer] for layer in encoder_layers}
     return _map_to_pipeline(f"{file} does not fit {type(pipeline).__name__}", state, layer_map, index)
 
 
 def _count_updates(state: Mapping[str, torch.Tensor]) -> int:
     """Count the nonzero values of all B matrices, which splitting a fused layer does not change."""
-    return sum(int(tensor.count_nonzero()) for name, tensor in state.items() if name.endswith(LORA_B))
+    names = [name for name in state if name.endswith(LORA_B) and not REDUNDANT_PATTERN.search(name)]
+    return sum(int(state[name].count_nonzero()) for name in names)
 
 
 def _find_lora_keys(file: Path, tensors: Mapping[str, torch.Tensor], index: LayerIndex) -> dict[str, str]:

@@ -64,6 +64,16 @@ FORMATS: dict[str, tuple[str, tuple[str, str], dict[str, str]]] = {
             "lora_unet_double_blocks_0_img_attn_qkv": " ".join(f"{FLUX}.attn.to_{x}" for x in "qkv"),
             "lora_unet_double_blocks_0_img_mlp_0": f"{FLUX}.ff.net.0.proj",
             "lora_te1_text_model_encoder_layers_0_self_attn_q_proj": f"{CLIP}.0.self_attn.q_proj",
+            "lora_te3_encoder_block_0_layer_0_SelfAttention_q": f"text_encoder_2.{T5}.q",
+        },
+    ),
+    "ComfyUI, Flux": (
+        "flux",
+        KOHYA,
+        {
+            "diffusion_model.double_blocks.0.img_attn.qkv": " ".join(f"{FLUX}.attn.to_{x}" for x in "qkv"),
+            "text_encoders.clip_l.transformer.text_model.encoder.layers.0.mlp.fc1": f"{CLIP}.0.mlp.fc1",
+            f"text_encoders.t5xxl.transformer.{T5}.q": f"text_encoder_2.{T5}.q",
         },
     ),
     "OneTrainer, Flux": (
@@ -301,6 +311,19 @@ def test_layer_that_diffusers_would_drop_is_an_error(family, tmp_path):
     save_file(state | describe_layer("lora_unet_distilled_guidance_layer_in_proj"), file)
     with pytest.raises(WeightsError, match="layers (are not in it|that diffusers cannot load)"):
         read_lora(file, pipeline)
+
+
+def test_z_image_lora_may_have_a_layer_both_fused_and_split(tmp_path):
+    file, pipeline = tmp_path / "lora.safetensors", make_pipeline("z-image")
+    size = pipeline.transformer.layers[0].attention.to_q.in_features
+    state = {}
+    for name in ("qkv", "out", "to_q", "to_k", "to_v", "to_out_0"):
+        layer = f"lora_unet_layers_0_attention_{name}"
+        state[layer + KOHYA[0]] = torch.ones(2, size)
+        state[layer + KOHYA[1]] = torch.ones(3 * size if name == "qkv" else size, 2)
+    save_file(state, file)
+    layers = {name.partition(".lora_")[0] for name in read_lora(file, pipeline)}
+    assert layers == {f"transformer.layers.0.attention.to_{name}" for name in ("q", "k", "v", "out.0")}
 
 
 @pytest.mark.parametrize(

@@ -32,3 +32,12 @@ def test_app_listens_on_an_ipv6_address(tmp_path):
     with serve_app(tmp_path / "runs", base=str(save_model(tmp_path / "model")), host="::1") as url:
         assert url.startswith("http://[::1]:")
         assert httpx.get(f"{url}config", trust_env=False).status_code == 200
+
+
+@needs_ipv6
+def test_app_listens_on_all_ipv6_interfaces(tmp_path, monkeypatch):
+    monkeypatch.setenv("RAFTDIFF_APP_LOGIN", "user:long-password")
+    model = str(save_model(tmp_path / "model"))
+    with serve_app(tmp_path / "runs", base=model, host="::", allow_hosts=["gpu.example.org"]) as url:
+        assert url.startswith("http://[::1]:")
+        assert httpx.get(f"{url}config", trust_env=False).status_code == 401

@@ -18,6 +18,7 @@ from raftdiff.verdict.share_wording import describe_biases
 from .formatting import choose_decimals, format_interval, format_number
 from .images import view_sample
 from .pages import render_page
+from .public_names import shorten_absolute_paths
 from .shares import build_share_charts, list_share_lines
 from .tables import format_guidance
 
@@ -74,7 +75,7 @@ def write_base_report(result: BaseEvaluation, folder: Path) -> None:
         cards.append((sample.prompt.text, [(label, view_sample(sample))]))
     html = render_page(
         "base.html.jinja",
-        title=mask_passwords(result.config.model.path),
+        title=shorten_absolute_paths(mask_passwords(result.config.model.path)),
         sentences=describe_biases(base[0].class_counts),
         charts=build_share_charts(base),
         columns=SCORE_COLUMNS,

@@ -31,15 +31,17 @@ def hide_local_paths(text: str, config: RunConfig, *, keep_relative: bool = Fals
 
     >>> hide_local_paths("cannot read '/tmp/x1/lora.safetensors' in 2/3 runs", RunConfig())
     "cannot read 'lora.safetensors' in 2/3 runs"
+    >>> hide_local_paths("load /model and runs/model-a", RunConfig(model="/model"), keep_relative=True)
+    'load model and runs/model-a'
     """
     # Only the settings tell where a relative path, or one with spaces, begins and ends.
     paths = [*list_paths(config), str(config.folder), str(config.folder.absolute())]
     for path in sorted(paths, key=len, reverse=True):
         name = get_public_name(path)
         if name and (_is_absolute(path) or not keep_relative):
-            text = text.replace(format_command(path), format_command(name))
-            text = text.replace(repr(path)[1:-1], name)  # in Python code, which doubles backslashes
-            text = text.replace(path, name)
+            # Python code doubles backslashes.
+            for old, new in ((format_command(path), format_command(name)), (repr(path)[1:-1], name), (path, name)):
+                text = new.join(re.split(rf"(?<![\w.-]){re.escape(old)}", text))
     return ABSOLUTE_FOLDERS.sub("", text)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import combinations
 from pathlib import Path
@@ -24,6 +24,7 @@ from raftdiff.verdict.wording import join_names, list_losses
 from .charts import Point, Scatter, draw_scatter
 from .images import pair_samples, view_sample
 from .pages import render_page
+from .public_names import hide_local_paths, shorten_absolute_paths
 from .tables import CHANGE_STYLES, MetricRow, build_metric_rows, split_tables
 
 NUM_GRID_COLUMNS = 6  # prompts, or seeds of the only one
@@ -240,10 +241,13 @@ def write_sweep_report(
     grid = {"Base model": [view_sample(sample) for sample in base_samples]}
     for strength, row in zip(sweep.results, pairs, strict=True):
         grid[f"Strength {format_mix(strength)}"] = [view_sample(sample) for _, sample in row[: len(base_samples)]]
+    if isinstance(sweep, MixComparison):
+        sweep = replace(sweep, export_arguments=[shorten_absolute_paths(str(each)) for each in sweep.export_arguments])
     html = render_page(
         "strengths.html.jinja",
         title=title,
         sweep=sweep,
+        cautions=[hide_local_paths(caution, sweep.config, keep_relative=True) for caution in sweep.cautions],
         is_mix=isinstance(sweep, MixComparison),
         lines=_list_lines(sweep),
         plots=_draw_trade_offs(sweep),

@@ -72,10 +72,10 @@ class LoraSource:
         return Part(sha256(self.weights_file), 1.0, self.name)
 
     def describe(self) -> str:
-        """Say what it is. The app shows this for a run, and so it has no path then."""
+        """Say what it is, without a path, because reports and the app show this."""
         if lora := self.run_lora:
             return f"round {read_meta(lora)['round']}"
-        return self.name if self.run else str(self.file or "the LoRA that was loaded into it")
+        return self.name if self.file or self.run else "the LoRA that was loaded into it"
 
     def describe_strength(self) -> str:
         """Say what strength 1 is."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import raftdiff
 from raftdiff.pipelines.lora.lora import list_adapters
+from raftdiff.reporting.strengths import MixComparison, write_sweep_report
 from support.cli import run_cli, run_cli_failing
 from support.tiny_runs import make_pipeline_run, make_tiny_config, make_tiny_pipeline, redness
 
@@ -86,6 +88,26 @@ def test_command_prints_table_and_verdict_and_writes_pairs_with_the_trigger(tmp_
     html = Path("runs/evaluations/ink/report.html").read_text(encoding="utf-8")
     assert html.index('<p class="verdict') < html.index('alt="before: sks') < html.index('alt="after: sks')
     assert 'id="other-prompts"' in html
+
+
+def test_reports_have_no_absolute_paths(tmp_path):
+    folder = tmp_path / "my user"
+    make_tiny_pipeline().save_pretrained(folder / "model")
+    loras = [save_lora(folder / "ink"), save_lora(folder / "chalk", scale=2.0)]
+    options = OPTIONS | {"model": folder / "model", "reward": "jpeg", "seeds_per_prompt": 1}
+    for lora, strength in ((None, 1), (loras[0], 1), (loras[0], [0.5, 1]), (loras, [(1, 0.5)])):
+        result = raftdiff.evaluate_lora(lora, strength=strength, **options)
+        assert "my user" not in result.report_path.read_text(encoding="utf-8")
+
+    class Recommending(MixComparison):
+        recommended = (1.0, 0.5)
+
+    mix = Recommending(**{field.name: getattr(result, field.name) for field in fields(result)})
+    write_sweep_report(mix, [([], [])], title="mix")
+    html = mix.report_path.read_text(encoding="utf-8")
+    assert "--model model --strength 1 0.5" in html
+    assert "my user" not in html
+    assert str(loras[0]) in mix.export_command
 
 
 def test_gain_rests_on_the_given_reward_and_follows_its_weight(tmp_path):

@@ -71,7 +71,7 @@ def plan_run(
         >>> from raftdiff.config.loading import load_preset
         >>> plan = plan_run(load_preset("demo"), probe=False)
         >>> plan.stages["sample"].images, plan.stages["train"].steps
-        (768, 48)
+        (6144, 384)
     """
     named_gpu = find_gpu(gpu) if gpu else None
     if named_gpu and probe:

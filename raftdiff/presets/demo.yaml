@@ -1,7 +1,6 @@
 # The toy model learns a taste for dark backgrounds, unless the prompt names another. `raftdiff demo` runs it.
 name: demo
 model: {path: shapes}
-rounds: 12 # with fewer, some seeds follow prompts worse
 rewards:
   - {name: image-stats, label: brightness, weight: -1.5, options: {metric: brightness}}
   - {name: aesthetic, weight: 1.0, options: {model: shapes, head: shapes}}

@@ -102,7 +102,7 @@ def test_preset_leaves_the_recipe_to_the_defaults(name: str):
     preset = resolve(preset)
     measured = resolve(cases.configure("unet-counting", "raft", seed=0, output=Path()))
     assert preset.sampling.samples_per_prompt == measured.sampling.samples_per_prompt
-    if name not in ("demo", "sdxl-votes") and preset.algorithm.name == "raft":
+    if name != "sdxl-votes" and preset.algorithm.name == "raft":
         assert preset.prompts.per_round == measured.prompts.per_round
         assert (preset.min_rounds, preset.rounds) == (measured.min_rounds, measured.rounds)
     is_below_its_size = preset.model.height == 512 and name != "sd15-aesthetic"

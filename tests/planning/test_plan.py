@@ -59,8 +59,12 @@ STAGES = ("sample", "score", "train")
 # -- counts by hand
 
 
+def load_short_demo():
+    return load_preset("demo").model_copy(update={"rounds": 12})
+
+
 def test_demo_counts_match_hand_computed_values():
-    demo = load_preset("demo")
+    demo = load_short_demo()
     evaluation = demo.evaluation.model_copy(update={"guidance_scales": [1.5, 1.0]})
     made = plan(demo.model_copy(update={"evaluation": evaluation}))
     assert "evaluations: 2, including the base model's, on 16 prompts x 4, at guidance 1.5, 1" in format_plan_details(
@@ -390,7 +394,7 @@ def test_summary_gives_a_range_if_the_final_evaluation_may_add_much(sample_s, ex
         seconds=seconds, pass_seconds={"curvature": 0, "drift": 0}, parameters=1, source="", disk=disk
     )
     # 768 samples; about 200 images in evaluations and previews, and up to 608 more
-    assert f": {expected}," in format_summary(replace(plan(load_preset("demo")), speed=speed))
+    assert f": {expected}," in format_summary(replace(plan(load_short_demo()), speed=speed))
 
 
 def test_time_includes_step_size_and_fixed_costs():
@@ -401,7 +405,7 @@ def test_time_includes_step_size_and_fixed_costs():
         parameters=1,
         source="",
     )
-    seconds = replace(plan(load_preset("demo")), speed=speed).seconds
+    seconds = replace(plan(load_short_demo()), speed=speed).seconds
     # 12 rounds of 64 images, with the counts of `test_demo_counts_match_hand_computed_values`
     assert seconds["sample"] == 12 * (64 + 3)
     assert seconds["train"] == 12 * (64 * 2 - 32 * 0.5)

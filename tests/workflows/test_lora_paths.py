@@ -98,7 +98,9 @@ def test_checkpoints_have_their_own_names_and_reports(tmp_path, name):
     assert [name_lora(file) for file in files] == ["ink-checkpoint-500", "ink-checkpoint-1000"]
     report = evaluate(files[0], strength=0.5).report_path
     assert report.parent.name == "ink-checkpoint-500"
-    assert f"{files[0]} at strength 0.5" in report.read_text(encoding="utf-8")
+    page = report.read_text(encoding="utf-8")
+    assert "ink-checkpoint-500 at strength 0.5" in page
+    assert str(tmp_path) not in page
     with pytest.raises(raftdiff.WeightsError, match="checkpoint-1000, checkpoint-500"):
         find_lora_file(tmp_path / "ink")
 

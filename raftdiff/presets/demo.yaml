@@ -1,6 +1,7 @@
 # The toy model learns a taste for dark backgrounds, unless the prompt names another. `raftdiff demo` runs it.
 name: demo
 model: {path: shapes}
+min_rounds: 24 # the dark backgrounds are learned first, and the prompts are followed worse for a while
 rewards:
   - {name: image-stats, label: brightness, weight: -1.5, options: {metric: brightness}}
   - {name: aesthetic, weight: 1.0, options: {model: shapes, head: shapes}}

@@ -104,7 +104,7 @@ def test_preset_leaves_the_recipe_to_the_defaults(name: str):
     assert preset.sampling.samples_per_prompt == measured.sampling.samples_per_prompt
     if name != "sdxl-votes" and preset.algorithm.name == "raft":
         assert preset.prompts.per_round == measured.prompts.per_round
-        assert (preset.min_rounds, preset.rounds) == (measured.min_rounds, measured.rounds)
+        assert (preset.min_rounds, preset.rounds) == (24 if name == "demo" else measured.min_rounds, measured.rounds)
     is_below_its_size = preset.model.height == 512 and name != "sd15-aesthetic"
     assert (preset.evaluation.full_size is not None) == is_below_its_size
 

@@ -230,10 +230,11 @@ def _backpropagate(run: Run, example: Example) -> None:
     if run.algorithm.needs_reward_gradients:
         moments = {weighted.reward.name: UNIT_MOMENTS for weighted in run.rewards}
         reward = partial(compute_differentiable_reward, run.rewards, config.combine_method, moments)
-    gradients = Learner(run.policy, run.algorithm, config, accelerator=run.accelerator).gradients
+    learner = Learner(run.policy, run.algorithm, config, accelerator=run.accelerator)
+    gradients = learner.gradients
     gradients.reward = reward
     try:
-        with run.policy.check_gradients():
+        with run.policy.check_gradients(), learner.optimizer.freeze_untrained():
             gradients.backpropagate(example)
     finally:
         gradients.zero_grad()

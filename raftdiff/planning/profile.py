@@ -99,6 +99,7 @@ class ProfileSettings:
     """Heights and widths in pixels. None is the model's default."""
     dtype: str
     compute_dtype: str
+    freezes_lora_A: bool
     decodes_with_gradients: bool
     tiles_backward: bool
     merges_lora: bool
@@ -116,6 +117,7 @@ class ProfileSettings:
             sizes=[*sizes] or [(model.height, model.width)],
             dtype="bf16" if model.dtype == "auto" else model.dtype,
             compute_dtype="bf16" if precision == "auto" else precision,
+            freezes_lora_A=config.training.optimizer == "kfac",
             decodes_with_gradients=algorithm.needs_reward_gradients,
             tiles_backward=algorithm.needs_reward_gradients and model.vae_tiling,
             merges_lora=model.quantization is None and algorithm.noise_level is None,

@@ -78,6 +78,9 @@ def trace_model(settings: ProfileSettings) -> ModelProfile | None:
         inject_adapter_in_model(lora_config, denoiser)
         use_in_place_layers(denoiser)
     trained_parameters = sum(weight.numel() for weight in denoiser.parameters() if weight.requires_grad)
+    for name, weight in denoiser.named_parameters():
+        if settings.freezes_lora_A and ".lora_A." in name:  # no layer then keeps its input
+            weight.requires_grad_(False)
 
     try:
         with fake_gpu(compute_dtype) as device_type:

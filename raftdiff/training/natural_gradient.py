@@ -104,7 +104,7 @@ class NaturalGradient(RoundOptimizer):
         rows = [self._colors.match(row) for row in read_examples(batches[index])]
         width = (self._policy.max_stable_quantile - MIN_TRAINED_QUANTILE) / len(batches)
         low = MIN_TRAINED_QUANTILE + index * width
-        with self._freeze_a():
+        with self.freeze_untrained():
             metrics = self._gradients.compute_batch(rows, batches.round, index, band=(low, low + width), updates=0)
         if is_finite(metrics):
             gradient = self._kfac.stack([cast(torch.Tensor, site.weight_B.grad) for site in self._kfac.sites])
@@ -116,7 +116,7 @@ class NaturalGradient(RoundOptimizer):
         return metrics
 
     @contextmanager
-    def _freeze_a(self) -> Iterator[None]:
+    def freeze_untrained(self) -> Iterator[None]:
         """Context manager in which A has no gradient, so that no layer has to keep its input for one."""
         weights = [cast(torch.Tensor, site.lora_A.weight) for site in self._kfac.sites]
         for weight in weights:
@@ -148,7 +148,7 @@ class NaturalGradient(RoundOptimizer):
         with (
             torch.compiler.set_stance("force_eager"),
             gradients.seed_dropout(batches.round, index, "fisher"),
-            self._freeze_a(),
+            self.freeze_untrained(),
         ):
             metrics = gradients.compute(rows, noise, loss, on_retry=self._kfac.discard)
         if is_finite(metrics):

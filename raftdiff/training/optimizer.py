@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 
 import torch
 
@@ -32,6 +33,10 @@ class RoundOptimizer(ABC):
         self, batches: RoundBatches, schedule: Schedule, for_each_batch: BatchLoop, *, resumes: bool
     ) -> dict[str, float]:
         """Train on a round that has examples, or on its rest after `load_state`, and return the round's own metrics."""
+
+    def freeze_untrained(self) -> AbstractContextManager[None]:
+        """Return a context manager in which only the weights that this optimizer changes get gradients."""
+        return nullcontext()
 
     @abstractmethod
     def get_tensors(self) -> dict[str, torch.Tensor]:

@@ -24,6 +24,7 @@ from raftdiff.planning.cost import CostCounter, fake_gpu, materialize_weights, m
 from raftdiff.planning.estimate import PROCESS_BYTES, ResourceEstimate, estimate_resources
 from raftdiff.planning.gpus import find_gpu
 from raftdiff.planning.host import HostCosts
+from raftdiff.planning.planner import plan_run
 from raftdiff.planning.profile import Kernel, ModelProfile, PassCost
 from raftdiff.planning.static_plan import build_static_plan
 from raftdiff.planning.summary import describe_memory_shortage
@@ -90,6 +91,13 @@ def test_activations_are_the_same_with_a_torch_that_has_no_cuda(monkeypatch):
     expected = measure_activations()
     monkeypatch.setattr(torch.backends.cuda, "is_built", lambda: False)
     assert measure_activations() == pytest.approx(expected, rel=0.03)
+
+
+@pytest.mark.integration
+def test_memory_of_sdxl_is_a_little_above_that_measured_on_an_h200():
+    plan = plan_run(load_preset("sdxl-taste"), gpu="H200")
+    assert (plan.config.model.gradient_checkpointing, plan.config.training.micro_batch_size) == (False, 4)
+    assert 1 < plan.speed.peak_bytes / 68.5e9 < 1.1
 
 
 def test_batch_shares_the_merge_of_a_lora():

@@ -16,6 +16,7 @@ from raftdiff.config.recipes import KL_WEIGHT
 from raftdiff.config.schema import AdapterConfig, RunConfig
 from raftdiff.core.errors import ConfigError
 from raftdiff.core.types import Example, Group, ScoredSample
+from raftdiff.loop.trial import run_trial_step
 from raftdiff.training.natural_gradient import INITIAL_LENGTH
 from support.algorithms import make_learner
 from support.tiny_runs import make_pipeline_run, make_three_weights_run, make_tiny_config
@@ -54,6 +55,18 @@ def test_round_moves_only_b_and_meets_its_target(tmp_path):
     assert all("lora_B" in name for name in changed)
     assert metrics["drift"] == pytest.approx(TARGET, rel=0.25)
     assert metrics["total_drift"] == pytest.approx(metrics["drift"], rel=1e-3)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("optimizer", "expected"), [("kfac", {"lora_B"}), ("adamw", {"lora_A", "lora_B"})])
+def test_trial_step_computes_only_the_gradients_that_training_needs(tmp_path, optimizer, expected):
+    run = make_pipeline_run(configure(tmp_path, optimizer=optimizer))
+    trained = set()
+    for name, weight in run.policy.denoiser.named_parameters():
+        if weight.requires_grad:
+            weight.register_hook(lambda _, name=name: trained.add(name.split(".")[-3]))
+    run_trial_step(run)
+    assert trained == expected
 
 
 @pytest.mark.integration

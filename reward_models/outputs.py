@@ -7,7 +7,7 @@ import torch
 from PIL import Image
 
 from raftdiff.core.errors import DataError
-from raftdiff.core.types import Sample
+from raftdiff.core.types import InputImage, Sample
 from raftdiff.data.input_images import read_input_image
 
 from .requirements import get_column
@@ -37,6 +37,13 @@ def to_pil(sample: Sample) -> Image.Image:
     return Image.fromarray(to_array(sample))
 
 
+def get_input_images(sample: Sample, argument: str) -> tuple[InputImage, ...]:
+    """Return the input images of the sample's prompt for a pipeline argument. Raises DataError if it has none."""
+    if not (images := sample.prompt.input_images.get(argument)):
+        raise DataError(f"the prompt {sample.prompt.text[:40]!r} has no input image `{argument}`; this reward needs it")
+    return images
+
+
 def get_input_pixels(sample: Sample) -> torch.Tensor:
     """Load the input image `image` of the sample's prompt as a tensor.
 
@@ -44,9 +51,9 @@ def get_input_pixels(sample: Sample) -> torch.Tensor:
         uint8 [3, height, width].
 
     Raises:
-        DataError: the prompt has several, or the file cannot be read.
+        DataError: the prompt has none or several, or the file cannot be read.
     """
-    images = sample.prompt.input_images["image"]
+    images = get_input_images(sample, "image")
     if len(images) > 1:
         raise DataError(
             f"the prompt {sample.prompt.text[:40]!r} has several input images `image`; this reward needs one"
@@ -68,7 +75,8 @@ def get_text(sample: Sample) -> str:
 def get_references(sample: Sample, key: str) -> list[str]:
     """Return the reference, or the list of references, in the column `key` of the sample's prompt."""
     value = get_column(sample.prompt, key)
-    assert value is not None, f"the reward's requirement must include the column {key!r}"
+    if value is None:
+        raise DataError(f"the prompt {sample.prompt.text[:40]!r} has no column `{key}`; this reward needs it")
     if isinstance(value, list | tuple):
         return [str(reference) for reference in value]
     return [str(value)]

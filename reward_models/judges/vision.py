@@ -19,7 +19,7 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.core.reward import PromptRequirement, Reward
 from raftdiff.core.types import Json, Modality, Sample
 from raftdiff.data.input_images import open_input_image
-from raftdiff.reward_models.outputs import to_pil
+from raftdiff.reward_models.outputs import get_input_images, to_pil
 from raftdiff.reward_models.requirements import require_input_images
 
 from .judge import ModelJudge, Question, build_model_judge
@@ -47,7 +47,7 @@ class _QuestionReward(Reward):
         return require_input_images(*options["inputs"])
 
     def _build_question(self, sample: Sample, answers: tuple[str, ...] = ()) -> Question:
-        inputs = [open_input_image(image) for name in self._inputs for image in sample.prompt.input_images[name]]
+        inputs = [open_input_image(image) for name in self._inputs for image in get_input_images(sample, name)]
         text = self._question.replace("{prompt}", sample.prompt.text)
         return Question(system_prompt="", content=(*inputs, to_pil(sample), text), answers=answers)
 

@@ -13,7 +13,7 @@ import torch
 from PIL import Image
 from transformers import BitImageProcessorPil, Dinov2Model
 
-from raftdiff.core.errors import ScoringError
+from raftdiff.core.errors import DataError, ScoringError
 from raftdiff.core.types import Prompt, Sample
 from raftdiff.data.input_images import store_input_image
 from raftdiff.principles import load_principles
@@ -85,6 +85,8 @@ def test_prompt_without_required_fields_is_not_scored(dino, edited_sample):
     bare = replace(edited_sample, prompt=Prompt(text="make it blue"))
     with pytest.raises(ScoringError, match="it needs the input image `image`"):
         score_and_classify([bare], InputSimilarityReward(dino), require_any=True)
+    with pytest.raises(DataError, match="'make it blue' has no input image `image`"):
+        InputSimilarityReward(dino).score([bare])
     for metadata in ({}, {"original_prompt": "a circle", "edited_prompt": 3}):
         uncaptioned = replace(edited_sample, prompt=replace(edited_sample.prompt, metadata=metadata))
         with pytest.raises(ScoringError, match="the columns `original_prompt` and `edited_prompt`"):

@@ -394,6 +394,11 @@ def test_similarity_is_mean_pooled_cosine_to_prompt_or_nearest_reference(encoder
     assert SimilarityReward(encoder, key="to").score([sample("red", to=["a square", "red"])]).item() == pytest.approx(1)
 
 
+def test_direct_call_without_references_names_the_column():
+    with pytest.raises(DataError, match="'say' has no column `reference`"):
+        ChrfReward().score([sample("ab")])
+
+
 def test_chrf_weights_recall_twice_across_ngram_orders():
     # `ab` in `abc`: precision 1, and recall (2/3 + 1/2) / 2 over the two orders that both have.
     recall = 7 / 12

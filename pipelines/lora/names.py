@@ -58,6 +58,17 @@ def to_peft_name(key: str) -> str | None:
     return match["layer"] + match["digit"] + PEFT_SUFFIXES[match["suffix"]]
 
 
+def to_kohya_key(name: str) -> str:
+    """Spell the peft name of a weight of the original denoiser as kohya-ss does.
+
+    >>> to_kohya_key("diffusion_model.layers.0.attention.qkv.lora_A.weight")
+    'lora_unet_layers_0_attention_qkv.lora_down.weight'
+    """
+    layer = get_layer_name(name)
+    suffix = name.removeprefix(layer).replace("lora_A", "lora_down").replace("lora_B", "lora_up")
+    return re.sub(r"^diffusion_model\.", "lora_unet_", layer).replace(".", "_") + suffix
+
+
 def get_base_layer(pipeline: DiffusionPipeline, name: str) -> Any:
     """Return the layer `<component>.<layer>` of a pipeline, without peft's wrapper."""
     component, _, layer_name = name.partition(".")

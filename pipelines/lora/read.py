@@ -37,6 +37,7 @@ from .names import (
     convert_to_diffusers,
     get_layer_name,
     list_layer_names,
+    to_kohya_key,
     to_peft_name,
 )
 
@@ -117,19 +118,31 @@ def match_layers(
         # The names may be those of the original model. Otherwise, the error below names the layers.
         encoder_layers = {layer for layer, target in layer_map.items() if target.startswith("text_encoder")}
         original = {name: tensor for name, tensor in state.items() if get_layer_name(name) not in encoder_layers}
-        with suppress_lora_warnings(), suppress(UnknownNamesError):
-            converted = convert_to_diffusers(original, file_keys, pipeline)
-            converted_layers = list_layer_names(converted)
-            converted_map = index.find(converted_layers)
-            if converted and len(converted_map) == len(converted_layers):
-                if _count_updates(converted) < _count_updates(original):  # some converters drop unknown names
-                    raise WeightsError(
-                        f"{file} has layers that diffusers cannot load into {type(pipeline).__name__}; "
-                        "use the model that it was trained on"
-                    )
-                state = converted | {name: tensor for name, tensor in state.items() if name not in original}
-                layer_map = converted_map | {layer: layer_map[layer] for layer in encoder_layers}
+        if converted := _convert_original_names(original, file_keys, pipeline, index):
+            if _count_updates(converted) < _count_updates(original):  # some converters drop unknown names
+                raise WeightsError(
+                    f"{file} has layers that diffusers cannot load into {type(pipeline).__name__}; "
+                    "use the model that it was trained on"
+                )
+            state = converted | {name: tensor for name, tensor in state.items() if name not in original}
+            layer_map = index.find(list_layer_names(converted)) | {layer: layer_map[layer] for layer in encoder_layers}
     return _map_to_pipeline(f"{file} does not fit {type(pipeline).__name__}", state, layer_map, index)
+
+
+def _convert_original_names(
+    state: Mapping[str, torch.Tensor], file_keys: Mapping[str, str], pipeline: DiffusionPipeline, index: LayerIndex
+) -> dict[str, torch.Tensor]:
+    """Return the weights under names that are all in the pipeline, or none.
+
+    For FLUX.1 and Z-Image, diffusers splits fused layers only in the spelling of kohya-ss.
+    """
+    for keys in (file_keys, {name: to_kohya_key(name) for name in state}):
+        with suppress_lora_warnings(), suppress(UnknownNamesError):
+            converted = convert_to_diffusers(state, keys, pipeline)
+            layers = list_layer_names(converted)
+            if converted and len(index.find(layers)) == len(layers):
+                return converted
+    return {}
 
 
 def _count_updates(state: Mapping[str, torch.Tensor]) -> int:

@@ -91,6 +91,19 @@ FORMATS: dict[str, tuple[str, tuple[str, str], dict[str, str]]] = {
         PEFT,
         {f"diffusion_model.layers.0.{x}": f"transformer.layers.0.{x}" for x in ("attention.to_q", "feed_forward.w1")},
     ),
+    "peft, the original Flux": (
+        "flux",
+        PEFT,
+        {"diffusion_model.double_blocks.0.img_attn.qkv": " ".join(f"{FLUX}.attn.to_{x}" for x in "qkv")},
+    ),
+    "peft, the original Z-Image": (
+        "z-image",
+        PEFT,
+        {
+            "diffusion_model.layers.0.attention.qkv": " ".join(f"transformer.layers.0.attention.to_{x}" for x in "qkv"),
+            "diffusion_model.layers.0.feed_forward.w1": "transformer.layers.0.feed_forward.w1",
+        },
+    ),
     "musubi-tuner, Qwen-Image": (
         "qwen-image",
         KOHYA,

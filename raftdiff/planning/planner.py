@@ -25,7 +25,7 @@ from raftdiff.runtime.processes.distributed import all_gather
 from raftdiff.runtime.processes.import_warnings import suppress_import_warnings
 
 from .cache import check_rewards_cached, inspect_pipeline_cached, is_marked_distilled_cached
-from .choices import choose_settings
+from .choices import Choices, choose_settings
 from .estimate import estimate_resources
 from .gpus import DEFAULT_GPU, detect_local_gpu, find_gpu
 from .plan import Plan
@@ -140,14 +140,24 @@ def fit_to_gpu(
 
 def quantize_if_needed(config: RunConfig) -> ModelConfig:
     """Return the model of a run with the quantization that it would choose on this machine. This reads no prompts."""
-    gpu = None if config.model.path in MODELS.names() else detect_local_gpu(config.model.device)
-    resources = gpu and estimate_resources(resolve(config), create_algorithm(config))
-    if not (gpu and resources):
-        return config.model
-    choices = choose_settings(resources, gpu, list_open_gpu_settings(config), num_samples=1)
+    choices = _choose_for_local_gpu(config, list_open_gpu_settings(config))
     if "model.quantization" not in choices:
         return config.model
     return replace_settings(config, {key: choices[key] for key in choices.keys() & BASE_MODEL_SETTINGS}).model
+
+
+def offload_if_needed(model: ModelConfig) -> ModelConfig:
+    """Set `offload: components` if a run would choose it here. With `auto`, all weights are first loaded into RAM."""
+    config = RunConfig(model=model)
+    choices = _choose_for_local_gpu(config, list_open_gpu_settings(config) - {"model.quantization"})
+    is_needed = choices.get("model.offload") == "components" and not model.quantization
+    return model.model_copy(update={"offload": "components"}) if is_needed else model
+
+
+def _choose_for_local_gpu(config: RunConfig, keys: Collection[str]) -> Choices:
+    gpu = None if config.model.path in MODELS.names() else detect_local_gpu(config.model.device)
+    resources = gpu and estimate_resources(resolve(config), create_algorithm(config))
+    return choose_settings(resources, gpu, keys, num_samples=1) if gpu and resources else {}
 
 
 def plan_before_loading(config: RunConfig, algorithm: Algorithm, counts: InputCounts) -> Plan:

@@ -271,13 +271,16 @@ def _export_and_verify(export: Callable[[], str | None], config: RunConfig, targ
 def _load_policy(source: ExportSource) -> PipelinePolicy:
     """Load the model with a LoRA. Another base model is only worth a warning, because the LoRA stays the same."""
     from raftdiff.assembly.build import build_policy
-    from raftdiff.assembly.devices import get_default_device
+    from raftdiff.assembly.devices import can_offload, get_default_device
     from raftdiff.pipelines.lora.lora import Lora
+    from raftdiff.planning.planner import offload_if_needed
 
     saved = source.saved
     config = saved.config
     # This machine may have neither the run's kernels nor its training adapter.
     model = config.model.model_copy(update={"attention": "sdpa", "training_adapter": None, "compile": False})
+    if saved.pipeline is None and can_offload(config):
+        model = offload_if_needed(model)
     pipeline = saved.load_model(model, get_default_device())
     lora = source.find_weights(pipeline)
     adapter = config.adapter.model_copy(update={"init_from": str(lora), "rank": None, "targets": None})

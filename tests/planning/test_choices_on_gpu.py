@@ -16,6 +16,7 @@ from raftdiff.assembly.build import load_model
 from raftdiff.config.loading import load_checkpoint_config
 from raftdiff.config.schema import ModelConfig
 from raftdiff.core.layout import RunPaths
+from raftdiff.planning.planner import offload_if_needed
 from support.cli import run_cli
 from support.compiler import use_compile_backend
 from support.gpu import CPU, GPU, NEEDS_GPU, PROMPTS, list_devices
@@ -104,6 +105,15 @@ def test_started_run_is_not_quantized_for_a_smaller_gpu(batch_sizes: list[int], 
     assert result.code != 0
     assert "--adapter.init_from=" in result.err
     assert raftdiff.load_saved_config(Path("runs/run/config.yaml")).model.quantization is None
+
+
+def test_export_offloads_from_the_start_if_a_run_would(batch_sizes: list[int], monkeypatch):
+    assert run_cli("train", "run.yaml").code == 0
+    model = raftdiff.load_saved_config(Path("runs/run/config.yaml")).model
+    assert offload_if_needed(model).offload == "auto"
+    fill_gpu(monkeypatch)
+    assert offload_if_needed(model).offload == "components"
+    assert run_cli("export", "runs/run", "--format=kohya").code == 0
 
 
 def test_run_samples_eagerly_if_compiling_fails(batch_sizes: list[int], monkeypatch, caplog):

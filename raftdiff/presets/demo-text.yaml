@@ -12,7 +12,6 @@ evaluation:
   seeds_per_prompt: 2
   held_out_rewards:
     - {name: shapes-translation, label: translation-strict, options: {strict: true}}
-    - {name: sentiment}
   # The default settings were chosen on other prompts, shapes-text:translation/96/12. The two lists do not overlap.
   prompts:
     - "French: une croix violette à droite d'un cercle orange. English:"

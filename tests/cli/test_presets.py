@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import re
 from collections.abc import Callable
 from functools import partial
+from importlib.metadata import requires
 from itertools import combinations
 from pathlib import Path
 from typing import Any
@@ -18,9 +20,11 @@ from benchmarks import cases
 from raftdiff import plan_run
 from raftdiff.assembly.checks import check_run
 from raftdiff.assembly.resolve import resolve
+from raftdiff.cli.options import DEMOS
 from raftdiff.config.loading import list_presets, load_preset
 from raftdiff.config.open_settings import GPU_SETTINGS, list_open_gpu_settings
 from raftdiff.config.schema import RunConfig
+from raftdiff.core.registry import REWARDS
 from raftdiff.data.prompts import load_packaged_prompts
 from raftdiff.pipelines.diffusion.loading import load_pipeline
 from raftdiff.planning.static_plan import build_static_plan
@@ -90,6 +94,16 @@ def test_preset_is_large_enough_and_plans_without_warnings(name: str, votes: int
     assert passes["evaluate"] <= sum(passes.values()) / 3
     rows = [made.work["train"].images for made in plan.rounds[1:]]
     assert all(row <= 20 * made.report.selected for row, made in zip(rows, plan.rounds[1:], strict=True))
+
+
+def test_rewards_of_the_demos_need_no_extra():
+    extras = {re.split(r"[^\w-]", line)[0] for line in requires("raftdiff") if "extra ==" in line}
+    extras -= {"raftdiff"} | {re.split(r"[^\w-]", line)[0] for line in requires("raftdiff") if "extra ==" not in line}
+    assert "vaderSentiment" in extras
+    for config in map(load_preset, DEMOS.values()):
+        for reward in (*config.rewards, *config.evaluation.held_out_rewards):
+            source = inspect.getsource(inspect.getmodule(REWARDS.load(reward.name)))
+            assert extras.isdisjoint(re.findall(r"(?m)^(?:from|import) (\w+)", source)), reward.name
 
 
 @pytest.mark.parametrize("name", ["demo", *LARGE])

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 MAX_TOKENIZED_PROMPTS = 2000  # to estimate their mean length
 MIN_BATCH_LIMIT = 4  # evaluations have this many samples even if a round does not
-COMPILE_S = 60  # assumed: for each kind of block, with and without the LoRA
+COMPILE_S = 30  # with and without the LoRA. On an H200, each takes 15 s for SD 3.5
 MIN_COMPILE_RETURN = 2  # the time that compiling must save, relative to its own. Both are rough
 
 

@@ -167,6 +167,7 @@ def test_channels_last_supports_fsdp(tmp_path: Path):
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
 def test_channels_last_applies_only_to_16_bit_on_gpu(dtype: torch.dtype):
     policy = build_policy(RunConfig(), build("sd-eps").to(GPU, dtype))
+    is_faster = dtype == torch.bfloat16 and torch.__version__ >= "2.15"  # before that, group norm converts it back
     for module in (policy.denoiser, policy.pipeline.vae):
         weight = module.conv_in.weight if module is policy.denoiser else module.decoder.conv_in.weight
-        assert weight.is_contiguous(memory_format=torch.channels_last) == (dtype == torch.bfloat16)
+        assert weight.is_contiguous(memory_format=torch.channels_last) == is_faster

@@ -19,7 +19,7 @@ from raftdiff.core.errors import UnsupportedDeviceError
 HAS_GPU = torch.cuda.is_available()
 IS_SIMULATED = HAS_GPU and "SIMULATED_GPU_COUNT" in os.environ
 LIBRARIES = ("torch", "diffusers", "transformers", "peft", "accelerate")
-NUM_WARMUP_CALLS = 2  # they compile, and cuDNN tries its algorithms
+NUM_WARMUP_CALLS = 2  # they compile, and fill the caches of the GPU's libraries
 NUM_TIMED_CALLS = 3
 
 

@@ -30,7 +30,6 @@ TRAINING_ROWS = {"sd15-aesthetic": 16, "sdxl-taste": 4, "sd3-pickscore": 8, "flu
 def measure(part: Part) -> None:
     model = part.load_config().model
     part.save(model={"path": model.path, "height": model.height, "width": model.width})
-    torch.backends.cudnn.benchmark = True
     dtype = DTYPES[resolve_dtype(model.dtype, "cuda")]
     with init_on_device("cuda", dtype):
         components = build_components(model.path, names=("unet", "transformer", "vae"))

@@ -1,4 +1,4 @@
-"""Speed optimizations that change results only by rounding: channels-last, cuDNN's attention and `torch.compile`."""
+"""Speed optimizations that change results only by rounding: channels-last and `torch.compile`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from raftdiff.core.errors import ConfigError
 from raftdiff.pipelines.pipeline_utils import RECOMPILE_LIMIT, get_denoiser, raise_recompile_limit
 from raftdiff.runtime import _compat
 from raftdiff.runtime.devices.batches import is_out_of_memory
-from raftdiff.runtime.devices.torch_state import set_cudnn_attention
 
 logger = logging.getLogger(__name__)
 
@@ -31,27 +30,8 @@ def optimize_pipeline(pipeline: DiffusionPipeline, model: ModelConfig) -> None:
             component = getattr(pipeline, name, None)
             if component is not None and _benefits_from_channels_last(component):
                 to_channels_last(component)
-    denoiser = get_denoiser(pipeline)
-    if next(denoiser.parameters()).is_cuda:
-        denoiser.register_forward_pre_hook(_enable_cudnn_attention_to_sample)
-        denoiser.register_forward_hook(_disable_cudnn_attention, always_call=True)
     if model.compile:
-        compile_denoiser(denoiser)
-
-
-def _is_sampling(device_type: str) -> bool:
-    """Return whether a pass generates images. Those that training compares with its own run under autocast."""
-    return not torch.is_grad_enabled() and not torch.is_autocast_enabled(device_type)
-
-
-@torch.compiler.disable
-def _enable_cudnn_attention_to_sample(*_: object) -> None:
-    set_cudnn_attention(_is_sampling("cuda"))
-
-
-@torch.compiler.disable
-def _disable_cudnn_attention(*_: object) -> None:
-    set_cudnn_attention(False)
+        compile_denoiser(get_denoiser(pipeline))
 
 
 def _benefits_from_channels_last(module: torch.nn.Module) -> bool:
@@ -134,6 +114,11 @@ class _SamplingCompiler:
             self._has_failed = True
             logger.warning("sampling is not compiled, because torch.compile failed (%s)", _summarize(error))
         return eager(*args, **kwargs)
+
+
+def _is_sampling(device_type: str) -> bool:
+    """Return whether a pass generates images. Those that training compares with its own run under autocast."""
+    return not torch.is_grad_enabled() and not torch.is_autocast_enabled(device_type)
 
 
 def _list_blocks(denoiser: ModelMixin) -> list[torch.nn.Module]:

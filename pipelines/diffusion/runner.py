@@ -33,6 +33,7 @@ from raftdiff.core.types import Prompt, Sample
 from raftdiff.functional.image_statistics import find_invalid_reason
 from raftdiff.pipelines.pipeline_utils import get_device, get_offload_device
 from raftdiff.runtime.devices.batches import AdaptiveBatcher
+from raftdiff.runtime.devices.torch_state import allow_cudnn_attention
 from raftdiff.runtime.patching import patch_attribute
 
 from .configuration import unwrap_compiled
@@ -294,8 +295,8 @@ class PipelineRunner:
         """
         if get_offload_device(self.denoiser) is not None:  # training leaves the denoiser on its execution device
             self.pipeline.maybe_free_model_hooks()
-        # Trajectories use the compute dtype of training: rounding alone could exceed the clip range of a ratio.
-        autocast = autocast_denoiser(self.denoiser, self.device, self.precision if recorder else torch.float32)
+        # Trajectories use the dtype and the kernels of training: rounding alone could exceed the clip range of a ratio.
+        kernels = autocast_denoiser(self.denoiser, self.device, self.precision) if recorder else allow_cudnn_attention()
         vae = getattr(self.pipeline, "vae", None)  # pixel-space models (DDPM) have none
         safe_decode = nullcontext() if vae is None else patch_attribute(vae, "decode", make_safe_decode(vae))
         arguments = self.arguments(prompts, guidance_scale) | {"generator": list(generators), "output_type": "pt"}
@@ -311,7 +312,7 @@ class PipelineRunner:
             safe_decode,
             record_steps(self.pipeline.scheduler, recorder) as step_log,
             pass_generators(self.pipeline.scheduler, generators),
-            autocast,
+            kernels,
             self._progress_context(len(prompts)),
         ):
             output = self.call(arguments, steps=steps, guidance_scale=guidance_scale)

@@ -36,7 +36,7 @@ class InPlaceLinear(lora.Linear):
         """Apply the layer to x, [..., D]."""
         if args or kwargs or not _can_add_in_place(self, x):
             return super().forward(x, *args, **kwargs)
-        x_ND = x.reshape(-1, x.shape[-1])  # otherwise the output is a view, whose gradient autograd would copy
+        x_ND = _cast_for_autocast(x).reshape(-1, x.shape[-1])  # or the output is a view, whose gradient autograd copies
         output_ND = self.base_layer(x_ND)
         for name in _list_active(self):
             hidden_NR = self.lora_A[name](self.lora_dropout[name](x_ND))
@@ -52,6 +52,7 @@ class InPlaceConv2d(lora.Conv2d):
         """Apply the layer to x, [B, C, H, W]."""
         if args or kwargs or not _can_add_in_place(self, x):
             return super().forward(x, *args, **kwargs)
+        x = _cast_for_autocast(x)
         output = self.base_layer(x)
         for name in _list_active(self):
             hidden = self.lora_A[name](self.lora_dropout[name](x))
@@ -67,6 +68,12 @@ def use_in_place_layers(model: torch.nn.Module) -> None:
     for layer in model.modules():
         if type(layer) in IN_PLACE_CLASSES:
             layer.__class__ = IN_PLACE_CLASSES[type(layer)]
+
+
+def _cast_for_autocast(x: torch.Tensor) -> torch.Tensor:
+    """Cast the fp32 output of a norm once. Autocast would cast it for the base layer, and again for each LoRA."""
+    device_type = x.device.type
+    return x.to(torch.get_autocast_dtype(device_type)) if torch.is_autocast_enabled(device_type) else x
 
 
 def _list_active(layer: Any) -> list[str]:

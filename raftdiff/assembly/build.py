@@ -32,7 +32,7 @@ from raftdiff.runtime.devices.batches import explain_out_of_memory
 from raftdiff.runtime.devices.gpu_memory import prevent_spilling
 from raftdiff.runtime.devices.memory import OffloadManager
 from raftdiff.runtime.devices.precision import DTYPES
-from raftdiff.runtime.devices.torch_state import default_torch_state, use_fast_kernels
+from raftdiff.runtime.devices.torch_state import default_torch_state, use_tf32
 from raftdiff.runtime.network.hub_kernels import block_hub_kernels
 from raftdiff.runtime.processes.peers import detect_lost_peers
 from raftdiff.runtime.processes.sharding import shard_model, should_shard
@@ -252,7 +252,7 @@ def _configure_backends(config: RunConfig, device: torch.device) -> None:
         from raftdiff.pipelines.diffusion.attention import prepare_attention
 
         prepare_attention(config.model.attention, device, DTYPES[config.model.dtype])
-    use_fast_kernels(config, device)
+    use_tf32(device)
 
 
 def _log_gpu(config: RunConfig, device: torch.device, choices: GpuChoices, display: Display) -> None:

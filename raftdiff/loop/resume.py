@@ -42,7 +42,7 @@ from raftdiff.core.reward_history import RewardHistory
 from raftdiff.core.types import StageCost
 from raftdiff.runtime.checks import read_checks
 from raftdiff.runtime.devices.gpu_memory import prevent_spilling
-from raftdiff.runtime.devices.torch_state import use_fast_kernels
+from raftdiff.runtime.devices.torch_state import use_tf32
 from raftdiff.runtime.processes.distributed import broadcast
 from raftdiff.runtime.processes.interrupts import Interrupted
 from raftdiff.runtime.processes.shared_folders import check_shared_folder
@@ -116,7 +116,7 @@ def start_or_resume(run: Run, context: Context, *, resume: bool) -> int:
     """
     prevent_spilling(run.policy.device)  # `build` has restored torch's flags
     if not run.has_user_objects:
-        use_fast_kernels(run.config, run.policy.device)
+        use_tf32(run.policy.device)
     folder = context.folder
     _check_folder(run, context, resume=resume)
     _warn_if_baseline_is_lost(run)

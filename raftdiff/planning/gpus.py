@@ -62,7 +62,7 @@ Published times of SDXL and FLUX.1 on an RTX 4090 give 0.89 to 1.04 (docs/gpu.md
 FITTED_EFFICIENCIES = dict.fromkeys(GEFORCE_GPUS, SUSTAINED_EFFICIENCY) | {"T4": 0.28}
 """A T4 is limited to 70 W and has no FlashAttention. Its value is fitted to a published time of SD 1.5."""
 PEAK_EFFICIENCY = 0.7
-"""For the data sheets of the other GPUs. An H200 is slower than this gives (docs/gpu.md#measured-on-an-h200)."""
+"""For the data sheets of the other GPUs. It matches the passes of an H200 (docs/gpu.md#measured-on-an-h200)."""
 DEFAULT_GPU = "RTX 4090"
 MATRIX_SIZES = (256, 1024, 4096)
 MIN_BENCHMARK_BYTES = 1e9

@@ -8,7 +8,8 @@ from typing import NamedTuple
 from raftdiff.config.schema import AdapterConfig, ModelConfig, RunConfig
 from raftdiff.core.algorithm import Algorithm
 
-FUSION_RATIO = 4  # assumed: the elementwise kernels that torch.compile turns into one
+MAX_ELEMENTWISE_BYTES_PER_S = 1.7e12
+"""Kernels other than matrix products do not keep up with the fastest memory. Fitted to passes on an H200."""
 
 
 class Kernel(NamedTuple):
@@ -39,17 +40,25 @@ class PassCost:
         Returns:
             The sum over all kernels, each of which is bound by compute or by memory.
         """
-        return sum(
-            max(flops / flops_per_s, num_bytes / bytes_per_s) / (batch_size if is_shared else 1)
-            for flops, num_bytes, is_shared in self.kernels
-        )
+        elementwise_bytes_per_s = min(bytes_per_s, MAX_ELEMENTWISE_BYTES_PER_S)
+        total = 0.0
+        for flops, num_bytes, is_shared in self.kernels:
+            seconds = max(flops / flops_per_s, num_bytes / (bytes_per_s if flops else elementwise_bytes_per_s))
+            total += seconds / batch_size if is_shared else seconds
+        return total
 
-    def fuse(self) -> PassCost:
-        """Return the cost with `torch.compile`, which leaves matrix products as they are and fuses the rest."""
+    def differentiate(self, *, trains_weights: bool) -> PassCost:
+        """Return the cost of the backward pass. A kernel takes two, but the product with a frozen weight takes one."""
+        twice = [kernel for kernel in self.kernels if trains_weights or not kernel.flops]
+        return replace(self, kernels=self.kernels + twice)
+
+    def fuse(self, fraction: float) -> PassCost:
+        """Return the cost with `torch.compile`, which keeps the matrix products and this fraction of the rest."""
         products = [kernel for kernel in self.kernels if kernel.flops]
         others = [kernel for kernel in self.kernels if not kernel.flops]
         num_bytes = sum(kernel.num_bytes for kernel in others) // max(1, len(others))
-        return replace(self, kernels=products + [Kernel(0, num_bytes, is_shared=False)] * (len(others) // FUSION_RATIO))
+        fused = [Kernel(0, num_bytes, is_shared=False)] * int(fraction * len(others))
+        return replace(self, kernels=products + fused)
 
 
 @dataclass(frozen=True, kw_only=True)

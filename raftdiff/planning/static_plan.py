@@ -40,8 +40,7 @@ if TYPE_CHECKING:
 
 MAX_TOKENIZED_PROMPTS = 2000  # to estimate their mean length
 MIN_BATCH_LIMIT = 4  # evaluations have this many samples even if a round does not
-COMPILE_S = 30  # with and without the LoRA. On an H200, each takes 15 s for SD 3.5
-MIN_COMPILE_RETURN = 2  # the time that compiling must save, relative to its own. Both are rough
+COMPILE_S = 30  # with and without the LoRA. On an H200, each takes 15 s for SDXL and for SD 3.5
 
 
 def build_static_plan(
@@ -145,7 +144,7 @@ def _plan_on_gpu(
 
 
 def _compiling_pays(plan: Plan, resources: ResourceEstimate, gpu: GpuSpec, num_processes: int) -> bool:
-    """Return whether a run that leaves `model.compile` open clearly gains from `compile_sampling`."""
+    """Return whether a run that leaves `model.compile` open gains from `compile_sampling`, even at its shortest."""
     config = plan.config
     if config.model.compile is not None or config.model.quantization or config.adapter.method == "full":
         return False
@@ -157,7 +156,7 @@ def _compiling_pays(plan: Plan, resources: ResourceEstimate, gpu: GpuSpec, num_p
     if config.minutes:
         num_passes = min(num_passes, 60 * config.minutes / eager_s)
     saved_s = num_passes * (eager_s - replace(resources, compiles_sampling=True).sampling_seconds(gpu))
-    return saved_s > MIN_COMPILE_RETURN * COMPILE_S
+    return saved_s > COMPILE_S
 
 
 def _inspect_or_assume_text(model: ModelConfig, pipeline: object) -> PipelineSignature:
@@ -277,7 +276,7 @@ def estimate_speed(gpu: GpuSpec, resources: ResourceEstimate, passes: Mapping[st
         swap_seconds=resources.swap_seconds(gpu.memory),
         compile_seconds=COMPILE_S if resources.compiles_sampling else 0,
         parameters=resources.parameters,
-        source=f"computed from the architecture of the model and {gpu.source}, and may be off by a third",
+        source=f"computed from the architecture of the model and {gpu.source}, and may be off by 40%",
         device=gpu.name,
         memory=gpu.memory,
         peak_bytes=max(resources.memory(gpu.memory).values()),

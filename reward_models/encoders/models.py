@@ -17,6 +17,7 @@ import torch
 import torch.nn.functional as F
 from torchvision.transforms.v2 import InterpolationMode
 from transformers import AutoConfig, AutoImageProcessor, AutoModel
+from transformers.initialization import no_init_weights
 
 from raftdiff.config.schema import Dtype
 from raftdiff.core.errors import ConfigError, WeightsError
@@ -209,14 +210,15 @@ class OpenClipEncoder(ClipEncoder):
         _check_open_clip(model, pretrained)
         self.weights_from = f"{model} ({pretrained})" if pretrained else model
         try:
-            self.model = open_clip.create_model(
-                model,
-                pretrained,
-                precision=dtype,
-                device=device,
-                force_preprocess_cfg=_get_preprocess_override(model, pretrained),
-                require_pretrained=True,
-            ).eval()
+            with no_init_weights():  # drawing them takes longer than loading the ones that replace them
+                self.model = open_clip.create_model(
+                    model,
+                    pretrained,
+                    precision=dtype,
+                    device=device,
+                    force_preprocess_cfg=_get_preprocess_override(model, pretrained),
+                    require_pretrained=True,
+                ).eval()
             self._tokenizer = open_clip.get_tokenizer(model)
         except Exception as error:  # open_clip, the Hub and torch all raise different errors
             check_download(error, model)

@@ -91,11 +91,12 @@ def test_in_place_layer_has_the_outputs_and_gradients_of_peft(kind):
 
 
 @pytest.mark.parametrize("kind", BASE_LAYERS)
-def test_training_pass_does_not_cast_activations(kind):
+@pytest.mark.parametrize(("dtype", "num_casts"), [(torch.bfloat16, 0), (torch.float32, 1)])
+def test_training_pass_casts_only_activations_in_fp32(kind, dtype, num_casts):
     make_base, shape = BASE_LAYERS[kind]
     layer = add_lora(make_base())
     layer.base_layer.bfloat16()
-    x = torch.randn(shape).bfloat16()
+    x = torch.randn(shape).to(dtype)
 
     def count_casts() -> int:
         with torch.autocast("cpu", torch.bfloat16):
@@ -104,7 +105,7 @@ def test_training_pass_does_not_cast_activations(kind):
 
     assert count_casts() == 2
     use_in_place_layers(layer)
-    assert count_casts() == 0
+    assert count_casts() == num_casts
 
 
 @pytest.mark.parametrize("memory_format", [torch.contiguous_format, torch.channels_last])

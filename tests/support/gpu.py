@@ -38,13 +38,11 @@ def needs_gpu(test: Any) -> Any:
     return test
 
 
-@pytest.fixture(autouse=True)
-def exact(monkeypatch) -> Iterator[None]:
-    """Compute in fp32 without TF32, as a CPU does, and undo the global speed settings of a command."""
-    monkeypatch.setattr(torch.backends.cudnn, "allow_tf32", False)
-    monkeypatch.setattr(torch.backends.cudnn, "benchmark", False)
-    yield
-    torch.set_float32_matmul_precision("highest")
+@pytest.fixture(autouse=True, scope="module")
+def exact() -> Iterator[None]:
+    """Compute in fp32 without TF32, as a CPU does. That includes the fixtures that a module's tests compare with."""
+    with torch.backends.cudnn.flags(enabled=True, benchmark=False, allow_tf32=False):
+        yield
 
 
 def assert_scores_as_on_a_cpu(make: Callable[..., Reward], samples: Sequence[Sample], has_dtype: bool = True) -> None:

@@ -8,8 +8,6 @@ from contextvars import ContextVar
 
 import torch
 
-from raftdiff.config.schema import RunConfig
-
 from .gpu_memory import spills_into_ram
 
 AUTOCAST_DEVICE_TYPES = ("cpu", "cuda", "mps", "xpu")
@@ -24,7 +22,7 @@ def default_torch_state() -> Iterator[None]:
 
     These are grad mode, inference mode, anomaly detection, autocast, and the default dtype and device. The global
     random number generators are restored too. Settings that only choose between kernels start as the caller set them,
-    except for cuDNN's attention (see `set_cudnn_attention`). The outermost of these contexts restores them.
+    except for cuDNN's attention (see `allow_cudnn_attention`). The outermost of these contexts restores them.
     """
     gpus = range(torch.cuda.device_count()) if torch.cuda.is_initialized() else ()
     with ExitStack() as stack:
@@ -34,7 +32,7 @@ def default_torch_state() -> Iterator[None]:
         stack.enter_context(torch.autograd.set_detect_anomaly(False))  # fp16 gradients overflow by design
         if _callers_cudnn_attention.get() is None:
             stack.enter_context(_restore_gpu_flags())
-            set_cudnn_attention(False)
+            torch.backends.cuda.enable_cudnn_sdp(False)
 
         # torch clears its cache of cast weights only when the outermost autocast context exits. Inside the caller's,
         # the run's own autocast would keep using the casts of the LoRA from before the first optimizer step.
@@ -51,32 +49,33 @@ def default_torch_state() -> Iterator[None]:
         yield
 
 
-def use_fast_kernels(config: RunConfig, device: torch.device) -> None:
-    """On an NVIDIA GPU, turn on TF32 and cuDNN's benchmarking, until `default_torch_state` exits."""
-    if device.type != "cuda":
-        return
-    torch.backends.cuda.matmul.allow_tf32 = True  # for what stays in fp32
-    # cuDNN benchmarks its convolution algorithms once for each input size, which pays off if sizes repeat.
-    has_buckets = config.data.aspect_ratio_buckets is not False if config.data else config.references is not None
-    torch.backends.cudnn.benchmark = not has_buckets and not torch.are_deterministic_algorithms_enabled()
+def use_tf32(device: torch.device) -> None:
+    """On an NVIDIA GPU, turn on TF32 for what stays in fp32, until `default_torch_state` exits."""
+    if device.type == "cuda":
+        torch.backends.cuda.matmul.allow_tf32 = True
 
 
-def set_cudnn_attention(enabled: bool) -> None:
-    """Within `default_torch_state`, which turns it off, switch cuDNN's attention, unless the caller has disabled it.
+@contextmanager
+def allow_cudnn_attention() -> Iterator[None]:
+    """Context manager that undoes the ban of `default_torch_state` on cuDNN's attention, unless the caller has one too.
 
     It is the fastest from the H100 on, but only fit for sampling images. Its backward pass can give NaN or wrong
-    gradients (github.com/pytorch/pytorch/issues/196678), and it builds a plan for each new length of a text.
+    gradients (github.com/pytorch/pytorch/issues/196678), and it builds a plan for each new length of a text. It also
+    rounds differently, so passes that training compares with its own must not use it.
     """
-    if _callers_cudnn_attention.get():
-        torch.backends.cuda.enable_cudnn_sdp(enabled)
+    was_enabled = torch.backends.cuda.cudnn_sdp_enabled()
+    torch.backends.cuda.enable_cudnn_sdp(was_enabled or bool(_callers_cudnn_attention.get()))
+    try:
+        yield
+    finally:
+        torch.backends.cuda.enable_cudnn_sdp(was_enabled)
 
 
 @contextmanager
 def _restore_gpu_flags() -> Iterator[None]:
-    """Undo `use_fast_kernels`, `set_cudnn_attention` and `prevent_spilling` on exit."""
+    """Undo `use_tf32`, the ban on cuDNN's attention and `prevent_spilling` on exit."""
     matmul = torch.backends.cuda.matmul
     precision = matmul.fp32_precision
-    benchmark = torch.backends.cudnn.benchmark
     has_cudnn_attention = torch.backends.cuda.cudnn_sdp_enabled()
     fractions = _get_memory_fractions()
     token = _callers_cudnn_attention.set(has_cudnn_attention)
@@ -87,7 +86,6 @@ def _restore_gpu_flags() -> Iterator[None]:
         if matmul.fp32_precision != precision:
             matmul.allow_tf32 = precision == "tf32"  # torch has two settings for this, and raises if they disagree
             matmul.fp32_precision = precision
-        torch.backends.cudnn.benchmark = benchmark
         torch.backends.cuda.enable_cudnn_sdp(has_cudnn_attention)
         for index in _get_memory_fractions():
             torch.cuda.set_per_process_memory_fraction(fractions.get(index, 1.0), index)

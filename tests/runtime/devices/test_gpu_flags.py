@@ -11,7 +11,7 @@ from torch.backends.cuda import cudnn_sdp_enabled, enable_cudnn_sdp
 from raftdiff.assembly.build import build_policy
 from raftdiff.config.schema import RunConfig
 from raftdiff.runtime.devices import gpu_memory
-from raftdiff.runtime.devices.torch_state import default_torch_state, use_fast_kernels
+from raftdiff.runtime.devices.torch_state import default_torch_state, use_tf32
 from support.align import describe_torch
 from support.gpu import GPU, needs_gpu
 from support.policies import build, make_batch
@@ -28,22 +28,22 @@ def restore_flags() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("has_tf32", [False, True])
-def test_fast_kernels_last_until_the_outermost_context_exits(has_tf32: bool):
+def test_tf32_lasts_until_the_outermost_context_exits(has_tf32: bool):
     torch.backends.cuda.matmul.allow_tf32 = has_tf32
     before = describe_torch()
     with default_torch_state():
         with default_torch_state():
-            use_fast_kernels(RunConfig(), GPU)
+            use_tf32(GPU)
         assert torch.backends.cuda.matmul.allow_tf32
-        assert torch.backends.cudnn.benchmark
     assert describe_torch() == before
     assert torch.get_float32_matmul_precision() == ("high" if has_tf32 else "highest")
 
 
 @needs_gpu
 @pytest.mark.parametrize("caller_allows", [True, False])
-def test_cudnn_attention_only_samples(caller_allows: bool):
-    policy = build_policy(RunConfig(), build("sd3").to(GPU))  # in fp32, for which cuDNN has no kernel
+def test_cudnn_attention_only_samples_images_without_trajectories(caller_allows: bool):
+    """On an H200, cuDNN rounds differently than the kernel that training takes."""
+    policy = build_policy(RunConfig(training={"precision": "bf16"}), build("sd3").to(GPU))
     enable_cudnn_sdp(caller_allows)
     seen: list[bool] = []
     policy.denoiser.transformer_blocks[0].register_forward_pre_hook(lambda *_: seen.append(cudnn_sdp_enabled()))
@@ -51,8 +51,13 @@ def test_cudnn_attention_only_samples(caller_allows: bool):
         samples, noise = make_batch(policy)
         assert seen[-1] == caller_allows
         assert not cudnn_sdp_enabled()
+
+        seen.clear()
         policy.per_sample_loss(samples, noise)
-        assert seen[-1] is False
+        with torch.no_grad(), policy.reference():
+            policy.per_sample_loss(samples, noise)
+        policy.sample([samples[0].prompt], [0], noise_level=0.7)
+        assert set(seen) == {False}
     assert cudnn_sdp_enabled() == caller_allows
 
 

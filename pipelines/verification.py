@@ -51,12 +51,12 @@ class Verifier:
     machine_epsilon: float
     """Of the coarsest dtype that the model computes in."""
 
-    def check_reproducible(self, sample: Sample) -> None:
-        """Check that two generations from the prompt and the seed of a sample give the same image."""
+    def check_reproducible(self, sample: Sample, steps: int) -> None:
+        """Check that the prompt and the seed of a sample give the same image twice, in this many denoising steps."""
 
         def generate() -> torch.Tensor:
             with self.policy.use_size(sample.size):
-                [repeated] = self.policy.sample([sample.prompt], [sample.seed])
+                [repeated] = self.policy.sample_in_steps([sample.prompt], [sample.seed], steps)
             assert repeated.image is not None
             return repeated.image
 

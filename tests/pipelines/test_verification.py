@@ -101,6 +101,22 @@ def test_stochastic_steps_give_same_image_in_any_batch_and_in_rollouts():
 
 
 @pytest.mark.integration
+def test_trial_takes_all_steps_only_to_find_caches(tmp_path: Path):
+    """That check denoises one image twice."""
+
+    def count_calls(steps: int) -> int:
+        pipeline = make_pipeline("sd3")
+        sampling = {"num_inference_steps": steps, "rollout_steps": 2}
+        run = build_run("sd3", pipeline, tmp_path / str(steps), sampling=sampling)
+        calls = []
+        pipeline.transformer.register_forward_hook(lambda *_: calls.append(None))
+        assert not list_unpassed(run)
+        return len(calls)
+
+    assert count_calls(28) - count_calls(2) == 2 * (28 - 2)
+
+
+@pytest.mark.integration
 def test_noise_from_global_generator_is_rejected(tmp_path: Path):
     pipeline = make_pipeline("sd-eps")
     pipeline.vae.decoder.register_forward_pre_hook(lambda _, args: (args[0] + torch.randn_like(args[0]),))

@@ -16,6 +16,13 @@ The penalty starts at 0, which lets a weak signal through, and grows until it ba
   otherwise pull the model much further than one that is hard to raise. It counts with the gain and not with the total
   drift, most of which is the noise of the steps.
 
+A text's log-ratio is exact, in nats:
+
+    penalty = max(0, kl_weight * log-ratio - 0.5 * std(r))
+
+A ranking ignores how small a difference is. Without the allowance, the least penalty would decide among samples that
+are equally good, for the one that is most like the base model's, and so undo each round's gain.
+
 Tensors are [P, K], for the K samples of each of P prompts, in float64. NaN marks a missing value.
 """
 
@@ -39,6 +46,7 @@ CORRELATION_WEIGHT = 0.6  # the default penalty then stops a gain at 2.8, which 
 MAX_SATURATION = 4.0
 MAX_GAIN = 4.0
 MAX_MULTIPLIER = 2.0
+TEXT_ALLOWANCE = 0.5  # in stds of the reward
 MIN_FALL = 2.0  # in standard errors. With less, a lucky first round would hold back the other rewards for a whole run
 
 
@@ -139,13 +147,14 @@ def penalize_log_ratios(
         The groups, and for images the factors as metrics. `kl_penalty` is the resulting weight, in stds of the reward.
     """
     log_ratio_PK = _tabulate(groups, lambda scored: scored.log_ratio)
+    reward_PK = _center(_tabulate(groups, reward_key))
     if total_drift is None:
-        return _add_penalties(groups, kl_weight * log_ratio_PK), {}
+        penalty_PK = kl_weight * log_ratio_PK - TEXT_ALLOWANCE * _compute_rms(reward_PK)
+        return _add_penalties(groups, penalty_PK.clamp(min=0)), {}
     varied = [reward for reward in progress.values() if reward.latest.spread]
     gain = min(max([0.0, *(reward.gain for reward in varied)]), MAX_GAIN)
     saturation = min((reward.first.spread / reward.latest.spread for reward in varied), default=1.0)
     saturation = min(max(saturation, 1.0), MAX_SATURATION)
-    reward_PK = _center(_tabulate(groups, reward_key))
     score_PK = _standardize(log_ratio_PK)
     correlation = float((_standardize(reward_PK) * score_PK).nanmean().nan_to_num())
     distance = max(total_drift, DRIFT_PER_GAIN * gain)

@@ -142,10 +142,16 @@ def test_gain_counts_as_drift_where_the_model_has_hardly_moved(total_drift, dist
     assert list_penalties(groups) == pytest.approx([-distance, distance])
 
 
-def test_penalty_of_texts_is_in_nats():
-    [group], _ = penalize([make_group(r=[1, 3, 2], log_ratios=[0, 4, 1])], kl_weight=0.5, total_drift=None)
-    assert list_penalties([group]) == [0, 2, 0.5]
-    assert rank_group(group)[0].reward == 2
+def test_penalty_of_texts_is_in_nats_beyond_half_of_the_spread_of_the_reward():
+    [group], _ = penalize([make_group(r=[1, 3, 1, 3], log_ratios=[-2, 7, 1, 2])], kl_weight=0.5, total_drift=None)
+    assert list_penalties([group]) == [0, 3, 0, 0.5]
+    assert [scored.sample.seed for scored in rank_group(group)][::3] == [3, 1]
+
+
+def test_a_few_nats_do_not_decide_between_texts_that_are_about_equally_good():
+    texts = make_group(r=[-1, 0.98, 1, 0.99], log_ratios=[-1, 0, 3, 1])
+    [group], _ = penalize([texts], kl_weight=0.1, total_drift=None)
+    assert [scored.reward for scored in rank_group(group)] == [1, 0.99, 0.98, -1]
 
 
 def test_base_model_has_no_penalty():

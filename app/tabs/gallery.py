@@ -16,6 +16,8 @@ from .widgets import LATEST_EVENT, PRIVATE_EVENT, SELECT_JS, create_html, get_ev
 
 PAGE_SIZE = 60  # images to show at first, and to add each time
 VIEWS = [("All", "all"), ("Favorites", "favorites"), ("Deleted", "deleted")]
+# One refresh at a time, or a slow one would replace the newer view of a quick one.
+REFRESH_EVENT = LATEST_EVENT | {"concurrency_id": "gallery", "concurrency_limit": 1}
 # An image may have a star on the board and another in the gallery.
 SHOW_STAR_JS = """(change) => {
   const [action, id] = change.split(" ");
@@ -62,7 +64,7 @@ class GallerySection:
 
     def refresh_after(self, event: Dependency) -> Dependency:
         """Let an open gallery show what an event has changed."""
-        return event.then(self._refresh, self._inputs, [self.images, self.more], **LATEST_EVENT)
+        return event.then(self._refresh, self._inputs, [self.images, self.more], **REFRESH_EVENT)
 
     def _on_image_click(self, selected_id: str | None, event: gr.EventData) -> tuple[str | None, str]:
         """Select an image, or change it. Returns the selected id, and its star for `SHOW_STAR_JS`."""

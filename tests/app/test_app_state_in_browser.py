@@ -221,8 +221,8 @@ def test_favorites_and_links_give_the_same_images_after_a_restart(app, visit):
     assert read_images(page) == cells
     page.click("#rd-gallery-section button")
     page.get_by_role("radio", name="Favorites").click()
+    expect(page.locator("#rd-gallery .star").first).to_be_visible()  # or the next line holds for an empty gallery
     expect(page.locator("#rd-gallery .thumbnail:not(:has(.star))")).to_have_count(0)
-    expect(page.locator("#rd-gallery .star").first).to_be_visible()
     for label, expected in (("first, round 1, strength 1, seed 7", cells[0]), (mix_label, images[-1])):
         page.get_by_role("button", name=re.compile(label + ", favorite")).click()
         expect(page.locator("#rd-gallery-image .label")).to_have_text(re.compile(label))

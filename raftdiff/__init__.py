@@ -15,7 +15,7 @@ import lazy_loader
 from raftdiff.runtime.network.hub_kernels import block_hub_kernels
 from raftdiff.runtime.processes.import_warnings import suppress_import_warnings
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 _import_name, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
 
 

@@ -52,6 +52,7 @@ IMAGE_RUN = RunPaths(Path("runs/image"))
 TEXT_RUN = RunPaths(Path("runs/text"))
 BEFORE_0_9 = ("0.7.0", "0.8.0")
 before_0_9 = pytest.mark.parametrize("release", BEFORE_0_9, indirect=True)
+MIGRATED = (*BEFORE_0_9, "0.9.0")  # the releases whose runs have an earlier format
 
 
 @pytest.fixture(params=ARCHIVES, autouse=True)
@@ -103,7 +104,7 @@ def test_run_is_extended_with_the_present_recipe(release, caplog):
     stored = read_files(IMAGE_RUN.scores, IMAGE_RUN.rounds, IMAGE_RUN.evaluation)
     output = resume(IMAGE_RUN, "--rounds=3")
 
-    assert "continues from its LoRA with the present recipe" in output
+    assert ("continues from its LoRA with the present recipe" in output) == (release in MIGRATED)
     assert ("without algorithm.options.kl_weight: 0.01" in caplog.text) == (release in BEFORE_0_9)
     assert IMAGE_RUN.metrics.read_bytes().startswith(lines)
     assert len(read_metrics(IMAGE_RUN.metrics)) == len(reports) + 1
@@ -130,9 +131,9 @@ def test_migration_keeps_an_edit_and_survives_a_stop_before_the_next_checkpoint(
 
 
 @pytest.mark.integration
-def test_interrupted_round_ends_and_a_text_keeps_its_kl_weight():
+def test_interrupted_round_ends_and_a_text_keeps_its_kl_weight(release):
     lines = TEXT_RUN.metrics.read_bytes()
-    assert "round 2 starts again" in resume(TEXT_RUN)
+    assert ("round 2 starts again" if release in MIGRATED else "resumed after round 1 and 1 steps") in resume(TEXT_RUN)
     assert TEXT_RUN.metrics.read_bytes().startswith(lines)
     assert read_metrics(TEXT_RUN.metrics)[2].training["steps"] == 2
     assert read_run_config(TEXT_RUN.folder).algorithm.options["kl_weight"] == 0.01
@@ -205,6 +206,7 @@ def test_run_keeps_its_split_and_its_initial_lora_and_a_new_run_does_not():
 
 @pytest.mark.integration
 @pytest.mark.parametrize("crashes", [False, True])
+@pytest.mark.parametrize("release", MIGRATED, indirect=True)
 def test_run_whose_prompts_are_read_differently_is_evaluated_again(crashes, caplog):
     """In the stored run, the prompts have another hash and the base model has other scores."""
     fingerprints = load_fingerprints(IMAGE_RUN.folder)
@@ -256,10 +258,10 @@ def test_corrected_rewards_outdate_the_evaluations(release, reward, is_outdated)
 
 
 @pytest.mark.parametrize(("targets", "corrected"), [((0.5, 0.3, 0.2), ("hue",)), ((), ())])
-def test_target_shares_outdate_the_evaluations_of_every_release(release, targets, corrected):
+def test_target_shares_outdate_the_evaluations_of_a_migrated_run(release, targets, corrected):
     config, fingerprints = read_run_config(IMAGE_RUN.folder), load_fingerprints(IMAGE_RUN.folder)
     rewards = [raftdiff.WeightedReward(reward=Hue(targets))]
-    assert find_migration_changes(config, fingerprints, rewards).rewards == corrected
+    assert find_migration_changes(config, fingerprints, rewards).rewards == (corrected if release in MIGRATED else ())
 
 
 @before_0_9
@@ -314,13 +316,13 @@ def start_learner() -> tuple[raftdiff.Run, raftdiff.Learner]:
 
 
 @pytest.mark.integration
-def test_learner_continues_from_its_lora(caplog):
+def test_learner_continues_from_its_lora(release, caplog):
     tensors = load_file("learner.safetensors")
     prefix = "ema/" if any(key.startswith("ema/") for key in tensors) else "adapter/"
     lora = {key.removeprefix(prefix): tensor for key, tensor in tensors.items() if key.startswith(prefix)}
     run, learner = start_learner()
     learner.load("learner.safetensors")
-    assert "new optimizer" in caplog.text
+    assert ("new optimizer" in caplog.text) == (release in MIGRATED)
     assert learner.round == 1
     with learner.use_ema():
         torch.testing.assert_close(run.policy.adapter_state(), lora, rtol=0, atol=0)
